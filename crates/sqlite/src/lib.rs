@@ -18,6 +18,7 @@ mod dump;
 mod errors;
 mod files;
 mod guard;
+mod legacy;
 mod math;
 mod panics;
 pub mod sql;

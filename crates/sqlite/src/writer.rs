@@ -16,6 +16,7 @@ use crate::{
     errors::to_io,
     files::{copy::copy_pages, location::DatabaseFile},
     guard::Guard,
+    legacy::Quirk,
     stack::with_large_stack,
     understudy::Understudy,
     views::Pool,
@@ -49,7 +50,7 @@ const PERTURB: &str = "PRAGMA reverse_unordered_selects = on";
 
 pub(crate) struct Writer {
     original: Guarded,
-    /// The third and later rules need other functions, and thus their own connection. It is opened at its first use.
+    /// Rules without [`Quirk::FewerFunctions`] need their own connection. It is opened at its first use.
     /// The original one stays open, so that returning to it after a failed migration cannot fail.
     third: OnceCell<Guarded>,
     rules: Rules,
@@ -111,7 +112,7 @@ impl Writer {
     }
 
     fn uses_third(&self) -> bool {
-        Rules::THIRD <= self.rules
+        !Quirk::FewerFunctions.is_in(self.rules)
     }
 
     fn current(&self) -> &Guarded {

@@ -13,6 +13,7 @@ use super::{
     control::record::{Basis, Control},
     error::catch_engine_panic,
     inspector::diagnose,
+    legacy::Quirk,
     rows::State,
     runner::Runner,
 };
@@ -55,7 +56,7 @@ impl<R> Source<R> for SessionBatch<'_, R> {
     }
 
     fn take_rows(&mut self, rules: Rules) -> RowChanges {
-        if Rules::SECOND <= rules {
+        if !Quirk::UnpackedRows.is_in(rules) {
             self.pack_rows();
         }
         self.take_changes()

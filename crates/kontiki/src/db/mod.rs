@@ -22,6 +22,7 @@ mod error;
 mod files;
 mod inspector;
 mod interrupt;
+mod legacy;
 mod machine;
 mod migrate;
 mod migrations;

@@ -4,7 +4,7 @@ use std::io;
 
 use super::{
     Abort, Database, DatabaseError, ErrorClass, Interrupt, Rules, Step, abort::local_failure,
-    error::catch_panic,
+    error::catch_panic, legacy::Quirk,
 };
 use crate::{Context, runtime::worker::abandonable, typed::response::Outcome, with_causes};
 
@@ -24,7 +24,7 @@ impl<D: Database> Runner<'_, D> {
         work: impl FnOnce(&D::Transaction) -> Result<T, Abort<D::Error, R>>,
     ) -> io::Result<Result<T, Outcome<R>>> {
         let run = || self.run_step(step, context, work);
-        if self.rules < Rules::FOURTH {
+        if Quirk::UnwatchedPanics.is_in(self.rules) {
             return run();
         }
         D::watch_panics(run)
@@ -52,7 +52,7 @@ impl<D: Database> Runner<'_, D> {
             Err(Abort::Reject(response)) => Outcome::Returned(response),
             Err(Abort::Invalid(reason) | Abort::Outdated(reason)) => Outcome::Aborted(reason),
             Err(Abort::Other(error)) => Outcome::Aborted(reason_of(error.classify::<D>())?),
-            Err(Abort::Input { reason, .. }) if Rules::SECOND <= self.rules => {
+            Err(Abort::Input { reason, .. }) if !Quirk::InputAsDatabaseError.is_in(self.rules) => {
                 Outcome::Aborted(reason)
             }
             Err(Abort::Input { converted: error, .. } | Abort::Database(error)) => {
@@ -65,7 +65,8 @@ impl<D: Database> Runner<'_, D> {
 
     fn check_error(&self, error: D::Error) -> io::Result<String> {
         // A function or a conversion of the application may have wrapped a local failure.
-        let source = std::error::Error::source(&error).filter(|_| Rules::SECOND <= self.rules);
+        let source =
+            std::error::Error::source(&error).filter(|_| !Quirk::WrappedFailures.is_in(self.rules));
         let wrapped = source
             .filter(|_| !D::is_storage_error(&error)) // the adapter judges its own errors
             .and_then(local_failure::<D>)

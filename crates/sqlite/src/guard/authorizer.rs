@@ -6,7 +6,7 @@ use kontiki::db::Rules;
 use rusqlite::hooks::AuthAction;
 
 use super::RESET_TABLE;
-use crate::ROWS;
+use crate::{ROWS, legacy::Quirk};
 
 /// Pragmas that only describe or check the contents. SQLite itself runs the last three, in
 /// `ALTER TABLE` and in virtual tables.
@@ -35,9 +35,11 @@ pub(super) fn denial(
     let is_temporary = database == Some("temp");
     match action {
         // SQLite announces `CREATE TRIGGER temp.name` as an ordinary trigger.
-        AuthAction::Insert { .. } if is_temporary && Rules::SECOND <= rules => Some(TEMPORARY),
+        AuthAction::Insert { .. } if is_temporary && !Quirk::TemporaryTriggers.is_in(rules) => {
+            Some(TEMPORARY)
+        }
         AuthAction::Pragma { pragma_name, .. }
-            if Rules::SECOND <= rules
+            if !Quirk::GenericPragmaRemedy.is_in(rules)
                 && pragma_name.to_ascii_lowercase().ends_with("foreign_keys") =>
         {
             Some("this PRAGMA is not replicated; use `kontiki_sqlite::without_foreign_keys`")
@@ -57,15 +59,15 @@ pub(super) fn denial(
         }
         AuthAction::Update { table_name: "sqlite_sequence", column_name: "seq" }
         | AuthAction::Insert { table_name: "sqlite_sequence" }
-            if rules < Rules::THIRD =>
+            if Quirk::ReadOnlySequences.is_in(rules) =>
         {
             Some("sqlite_sequence cannot be set; insert and delete a row with that key")
         }
-        AuthAction::Read { table_name: "dbstat", .. }
-        | AuthAction::CreateVtable { module_name: "dbstat", .. } => Some(DBSTAT),
         AuthAction::Read { table_name: name, .. }
         | AuthAction::CreateVtable { module_name: name, .. }
-            if Rules::THIRD <= rules && name.eq_ignore_ascii_case("dbstat") =>
+            if name == "dbstat"
+                || (name.eq_ignore_ascii_case("dbstat")
+                    && !Quirk::CaseSensitiveDbstat.is_in(rules)) =>
         {
             Some(DBSTAT)
         }

@@ -132,8 +132,13 @@ impl Drops {
         self.was_dropped(&key.parent) && !self.was_dropped(&key.child)
     }
 
+    /// Returns a key that has cascaded from a dropped table to one that was not dropped.
+    pub(crate) fn find_orphans<'a>(&self, keys: &'a [Cascade]) -> Option<&'a Cascade> {
+        keys.iter().find(|key| self.leaves_child(key) && self.has_cascaded_from(&key.parent))
+    }
+
     /// Whether foreign keys were enforced when `table` was dropped, and had an action.
-    pub(crate) fn has_cascaded_from(&self, table: &str) -> bool {
+    fn has_cascaded_from(&self, table: &str) -> bool {
         self.targets.iter().any(|target| self.dropped[target.cause].eq_ignore_ascii_case(table))
     }
 

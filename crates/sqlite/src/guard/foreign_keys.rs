@@ -106,8 +106,18 @@ pub(crate) struct Cascade {
     pub(crate) parent: String,
 }
 
-/// Rejects the foreign keys that cannot be replicated, and returns those that cascade. The first rules
-/// take any text with the right words for a deferred key.
+impl Cascade {
+    pub(super) fn rejection(&self) -> rusqlite::Error {
+        let Self { child, parent } = self;
+        rejection(&format!(
+            "dropping the table {parent} would delete or change the rows of {child}; \
+             rebuild tables within `kontiki_sqlite::without_foreign_keys`"
+        ))
+    }
+}
+
+/// Rejects the foreign keys that cannot be replicated, and returns those that cascade. Unless it
+/// `is_exact`, any text with the right words counts as a deferred key.
 pub(crate) fn check_definitions(tx: &Connection, is_exact: bool) -> rusqlite::Result<Vec<Cascade>> {
     for table in tx.prepare(MAYBE_DEFERRED)?.query_map([], |row| row.try_into())? {
         let (table, sql): (String, String) = table?;

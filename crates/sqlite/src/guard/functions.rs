@@ -16,6 +16,7 @@ use rusqlite::{
 use super::clock::{Clock, KEY_WRITTEN};
 use crate::{
     errors::rejection,
+    legacy::Quirk,
     math::{self, Registered},
 };
 
@@ -57,8 +58,7 @@ pub(crate) const DATE_FUNCTIONS: [(&str, usize); 7] = [
 /// As a time, these mean the current one with milliseconds.
 const SUBSECOND: [&str; 2] = ["subsec", "subsecond"];
 
-/// Unlike the authorizer, this also reaches column defaults. SQLite cannot restore a replaced function, so
-/// the connection can then serve only the third `rules`, or only earlier ones.
+/// Unlike the authorizer, this also reaches column defaults.
 pub(super) fn override_functions(
     connection: &Connection,
     clock: &Clock,
@@ -67,9 +67,10 @@ pub(super) fn override_functions(
     let original = Arc::new(Mutex::new(Connection::open_in_memory()?));
     let functions = Functions { original, clock: clock.clone() };
     let registered = Registered::list(connection)?;
+    let has_fewer = Quirk::FewerFunctions.is_in(rules);
     let register = |name: &str, count: i32, flags, call: Call| {
         // With a wrong number of arguments in the schema, no other connection can read it.
-        let count = if Rules::THIRD <= rules { count } else { ANY_COUNT };
+        let count = if has_fewer { ANY_COUNT } else { count };
         // An application's function with exactly these arguments wins under all rules.
         if count != ANY_COUNT && registered.has(name, count) && name != "fts5_source_id" {
             return Ok(());
@@ -78,8 +79,7 @@ pub(super) fn override_functions(
         connection
             .create_scalar_function(name, count, flags, move |context| call(&functions, context))
     };
-    let last_rowid =
-        (rules < Rules::THIRD).then_some(("last_insert_rowid", 0, "use a RETURNING clause"));
+    let last_rowid = has_fewer.then_some(("last_insert_rowid", 0, "use a RETURNING clause"));
     for (name, count, remedy) in NONDETERMINISTIC.into_iter().chain(last_rowid) {
         register(name, count, FLAGS, Box::new(move |_, _| Err(nondeterministic(name, remedy))))?;
     }
@@ -103,7 +103,7 @@ pub(super) fn override_functions(
         let count = if name == "timediff" { 2 } else { ANY_COUNT };
         register(name, count, FLAGS | FunctionFlags::SQLITE_DETERMINISTIC, call)?;
     }
-    if Rules::THIRD <= rules {
+    if !has_fewer {
         math::register(connection)?;
         let clock = clock.clone();
         connection.create_scalar_function(KEY_WRITTEN, ANY_COUNT, FLAGS, move |context| {

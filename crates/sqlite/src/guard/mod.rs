@@ -7,6 +7,7 @@ mod drops;
 pub(crate) mod foreign_keys;
 mod full_text;
 pub(crate) mod functions;
+mod legacy;
 mod state;
 
 use std::{
@@ -29,7 +30,6 @@ use self::{
     authorizer::denial,
     clock::{Clock, OWN_TRIGGERS},
     drops::{Drops, rowless_tables_after},
-    foreign_keys::Cascade,
     full_text::{Indexes, merging_indexes},
     functions::override_functions,
     state::{Findings, Observed, Residue, Schema, Transaction},
@@ -37,6 +37,7 @@ use self::{
 use crate::{
     INTERRUPT_STEPS,
     errors::{is_deterministic, is_misuse, rejection},
+    legacy::Quirk,
     quoted,
 };
 
@@ -68,7 +69,7 @@ pub(crate) struct Guard {
     transaction: Cell<Transaction>,
     /// Whether the transaction only decides what is logged, so that any release may refuse more in it.
     is_rehearsal: Cell<bool>,
-    /// As of the start of the command. `None` after a change, and under the first rules.
+    /// As of the start of the command. `None` after a change, and with [`Quirk::SharedConnectionState`].
     schema: RefCell<Option<Schema>>,
     /// Set while the migrations of this transaction need not read the schema again.
     baseline: Cell<Option<Baseline>>,
@@ -90,7 +91,7 @@ impl Shared {
 }
 
 impl Guard {
-    /// The connection can then switch between the first and the second `rules`, but not to or from the third.
+    /// The connection can then switch only between rules that agree on [`Quirk::FewerFunctions`].
     pub(crate) fn install(connection: &mut Connection, rules: Rules) -> rusqlite::Result<Self> {
         let clock = Clock::default();
         override_functions(connection, &clock, rules)?;
@@ -165,7 +166,7 @@ impl Guard {
             self.schema.take();
             self.shared.observed().connection.is_unsettled = true;
         }
-        if self.rules() < Rules::THIRD {
+        if self.has(Quirk::UnsettledSchema) {
             self.clock.forget_schema();
         }
     }
@@ -178,15 +179,10 @@ impl Guard {
     /// Call this between transactions. A rollback does not reset the planner's statistics, which decide
     /// the order in which a command visits rows.
     pub(crate) fn reload_statistics(&self, connection: &Connection) -> rusqlite::Result<()> {
-        if Rules::THIRD <= self.rules() {
-            return self.trusted(|| self.settle(connection));
+        if self.has(Quirk::UnsettledSchema) {
+            return self.reload_after_analyze(connection);
         }
-        if self.shared.observed().connection.has_analyzed {
-            connection.flush_prepared_statement_cache();
-            self.trusted(|| connection.execute_batch("PRAGMA writable_schema = reset"))?;
-            self.shared.observed().connection.has_analyzed = false;
-        }
-        Ok(())
+        self.trusted(|| self.settle(connection))
     }
 
     /// Whether the transaction must end before the next command: [`settle`](Self::settle) must run, or a
@@ -194,13 +190,13 @@ impl Guard {
     pub(crate) fn needs_commit(&self) -> bool {
         let observed = self.shared.observed();
         (observed.connection.is_unsettled || observed.full_text.has_filled())
-            && Rules::THIRD <= observed.rules
+            && !Quirk::UnsettledSchema.is_in(observed.rules)
     }
 
     /// Reads the schema and its statistics again after a command has changed them. What `ANALYZE` or
     /// `ALTER TABLE` leaves in memory differs from what a restarted node reads, and so would its plans.
     fn settle(&self, db: &Connection) -> rusqlite::Result<()> {
-        if self.rules() < Rules::THIRD || !self.shared.observed().connection.is_unsettled {
+        if self.has(Quirk::UnsettledSchema) || !self.shared.observed().connection.is_unsettled {
             return Ok(());
         }
         if !db.is_autocommit() {
@@ -227,11 +223,11 @@ impl Guard {
         // An import may have replaced the schema.
         self.schema.take();
         self.shared.observed().connection.is_unsettled = true;
-        // Commands can see the table in the temporary schema, so the first rules must not have it.
-        let sql = if self.has_second_rules() {
-            format!("CREATE TEMP TABLE IF NOT EXISTS {RESET_TABLE} (id INTEGER PRIMARY KEY)")
-        } else {
+        // Commands can see the table in the temporary schema.
+        let sql = if self.has(Quirk::SharedConnectionState) {
             format!("DROP TABLE IF EXISTS temp.{RESET_TABLE}")
+        } else {
+            format!("CREATE TEMP TABLE IF NOT EXISTS {RESET_TABLE} (id INTEGER PRIMARY KEY)")
         };
         drop(self.trusted(|| connection.execute_batch(&sql))); // `begin` then fails
     }
@@ -240,8 +236,8 @@ impl Guard {
         self.rules.get()
     }
 
-    fn has_second_rules(&self) -> bool {
-        Rules::SECOND <= self.rules()
+    fn has(&self, quirk: Quirk) -> bool {
+        quirk.is_in(self.rules())
     }
 
     fn has_virtual_tables(&self) -> bool {
@@ -256,39 +252,32 @@ impl Guard {
         interrupt: &Interrupt,
     ) -> rusqlite::Result<()> {
         self.step.set(step);
-        let rules = self.rules();
         let mut observed = self.shared.observed();
         observed.command.interrupt = Some(interrupt.clone());
-        if rules < Rules::SECOND {
+        if self.has(Quirk::SharedConnectionState) {
             return Ok(());
         }
-        let Residue { is_unsettled, has_temporary_triggers, .. } = observed.connection;
+        let is_unsettled = observed.connection.is_unsettled;
         let has_definition = std::mem::take(&mut observed.connection.has_compiled_definition);
         drop(observed);
         tx.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, true)?;
         self.trusted(|| {
             self.forget_unrepeatable_statements(tx, has_definition)?;
-            let is_migration = step == Step::Migration && Rules::THIRD <= rules;
+            let is_migration = step == Step::Migration && !self.has(Quirk::UnsettledSchema);
             let baseline = self.baseline.take().filter(|_| is_migration);
             match baseline {
                 _ if !is_unsettled => {}
                 Some(_) => tx.flush_prepared_statement_cache(),
                 None => self.settle(tx)?,
             }
-            // A rollback brings them back, so the flag stays set.
-            if has_temporary_triggers {
-                drop_temporary_triggers(tx, "*")?;
-            }
+            self.drop_leftover_triggers(tx)?;
             if self.schema.borrow().is_none() {
                 self.schema.replace(Some(Schema::read(tx)?));
             }
             if is_migration && let Some(schema) = &*self.schema.borrow() {
                 self.baseline.set(Baseline::read(tx, schema)?);
             }
-            // A full-text index would write an earlier command's terms later, and set the last rowid.
-            if rules < Rules::THIRD && self.has_virtual_tables() {
-                flush(tx)?;
-            }
+            self.flush_late(tx)?;
             self.follow_full_text(tx)?;
             if tx.last_insert_rowid() != 0 {
                 tx.prepare_cached(RESET_ROWID)?.execute([])?;
@@ -346,7 +335,7 @@ impl Guard {
             (Some(error), Some(reason)) if is_deterministic(&error) => {
                 return Err(rejection(reason));
             }
-            (Some(error), _) if self.has_second_rules() && is_misuse(&error) => {
+            (Some(error), _) if is_misuse(&error) && !self.has(Quirk::UnclassifiedMisuse) => {
                 return Err(rejection(&format!(
                     "{error}; finish each statement before you change its tables"
                 )));
@@ -358,7 +347,7 @@ impl Guard {
             return Err(rejection("a failed statement has rolled back the command"));
         }
         // If a full-text index cannot take the terms, that must abort the command that has added them.
-        if (self.has_virtual_tables() || findings.has_named_table) && Rules::THIRD <= self.rules() {
+        if (self.has_virtual_tables() || findings.has_named_table) && !self.has(Quirk::LateFlush) {
             self.trusted(|| flush(tx))?;
         }
         if self.is_rehearsal.get() {
@@ -409,7 +398,7 @@ impl Guard {
         findings: &Findings,
         is_checked: bool,
     ) -> rusqlite::Result<()> {
-        if findings.has_named_table && self.has_second_rules() && !is_checked {
+        if findings.has_named_table && !is_checked && !self.has(Quirk::UncheckedNames) {
             self.trusted(|| check_names(tx))?;
         }
         let is_redefined = findings.has_changed_tables
@@ -434,28 +423,13 @@ impl Guard {
 
     fn check_foreign_keys(&self, tx: &Connection, drops: &Drops) -> rusqlite::Result<()> {
         let rowless = self.schema.take().map(|schema| schema.rowless).unwrap_or_default();
-        // A migration that the first rules have rejected has no result yet, so it may now succeed.
-        let is_exact = self.has_second_rules() || self.step.get() != Step::Command;
-        let keys = foreign_keys::check_definitions(tx, is_exact)?;
-        if self.has_second_rules() {
-            self.trusted(|| foreign_keys::check_parents(tx))?;
+        if self.has(Quirk::RoughForeignKeys) {
+            return self.check_foreign_keys_roughly(tx, drops);
         }
-        let loss =
-            if self.has_second_rules() { drops.find_loss(tx, &keys, &rowless)? } else { None };
-        let is_left = |key: &&Cascade| {
-            drops.leaves_child(key) && (!is_exact || drops.has_cascaded_from(&key.parent))
-        };
-        let Some(Cascade { child, parent }) = keys.iter().find(is_left).or(loss.as_ref()) else {
-            return Ok(());
-        };
-        let remedy = if is_exact {
-            "rebuild tables within `kontiki_sqlite::without_foreign_keys`".to_owned()
-        } else {
-            format!("rebuild {child} too, and drop it first")
-        };
-        Err(rejection(&format!(
-            "dropping the table {parent} would delete or change the rows of {child}; {remedy}"
-        )))
+        let keys = foreign_keys::check_definitions(tx, true)?;
+        self.trusted(|| foreign_keys::check_parents(tx))?;
+        let loss = drops.find_loss(tx, &keys, &rowless)?;
+        drops.find_orphans(&keys).or(loss.as_ref()).map_or(Ok(()), |key| Err(key.rejection()))
     }
 
     /// Names the limits that SQLite reports as a full disk, if the transaction that was just rolled back
@@ -465,11 +439,10 @@ impl Guard {
             self.shared.observed().connection;
         let has_sequences =
             has_created_sequences || self.has_sequences(connection).unwrap_or(false);
-        if Rules::THIRD <= self.rules() {
-            (has_sequences || has_had_virtual_tables).then_some(LIMIT_REACHED)
-        } else {
-            has_sequences.then_some(LAST_ROWID)
+        if self.has(Quirk::UnsuspectedFullText) {
+            return has_sequences.then_some(LAST_ROWID);
         }
+        (has_sequences || has_had_virtual_tables).then_some(LIMIT_REACHED)
     }
 
     fn has_sequences(&self, tx: &Connection) -> rusqlite::Result<bool> {

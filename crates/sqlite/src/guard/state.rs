@@ -10,6 +10,7 @@ use super::{
     drops::{Drops, rowless_tables},
     full_text::{Indexes, list_indexes},
 };
+use crate::legacy::Quirk;
 
 const VIRTUAL_TABLES: &str = "SELECT 1 FROM sqlite_schema WHERE type = 'table' AND rootpage = 0";
 
@@ -60,7 +61,7 @@ pub(super) struct Schema {
 /// What commands may have left in the connection, even if they were rolled back.
 #[derive(Default)]
 pub(super) struct Residue {
-    /// Whether the first rules have let a command create a temporary trigger.
+    /// Whether [`Quirk::TemporaryTriggers`] has let a command create a temporary trigger.
     pub(super) has_temporary_triggers: bool,
     /// Whether the query planner may have other statistics than the file.
     pub(super) has_analyzed: bool,
@@ -85,8 +86,8 @@ impl Observed {
         command.has_named_table |= names_table(action);
         command.has_revised_schema |=
             (changes_schema(action) && !is_addition(action)) || changes_statistics(action);
-        command.has_unwatched_table |=
-            Rules::THIRD <= *rules && matches!(action, AuthAction::DropTempTrigger { .. });
+        command.has_unwatched_table |= !Quirk::UnsettledSchema.is_in(*rules)
+            && matches!(action, AuthAction::DropTempTrigger { .. });
         command.drops.on_action(context);
         full_text.on_action(action);
         connection.has_compiled_definition |= is_definition(action);
@@ -95,7 +96,7 @@ impl Observed {
         connection.has_had_virtual_tables |= matches!(action, AuthAction::CreateVtable { .. });
         connection.has_created_sequences |=
             matches!(action, AuthAction::CreateTable { table_name: "sqlite_sequence" });
-        connection.has_temporary_triggers |= *rules == Rules::FIRST
+        connection.has_temporary_triggers |= Quirk::TemporaryTriggers.is_in(*rules)
             && matches!(action, AuthAction::Insert { .. })
             && context.database_name == Some("temp");
     }

@@ -15,9 +15,9 @@ use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Extension, Output, Statement, Value, checks, statement::Budget, transaction::Recording,
+    Extension, Output, Statement, Value, checks, legacy, statement::Budget, transaction::Recording,
 };
-use crate::{Abort, Sqlite, describe};
+use crate::{Abort, Sqlite, describe, legacy::Quirk};
 
 /// The [`Protocol`] of a [`Db`](crate::Db) whose commands and queries in Rust are `E`.
 ///
@@ -164,8 +164,11 @@ impl<E: Extension> Transactional<Sqlite> for Sql<E> {
         match command {
             SqlCommand::Sql { statements, .. } => {
                 let rules = context.database_rules();
-                let run =
-                    if Rules::FOURTH <= rules { Statement::run_strictly } else { Statement::run };
+                let run = if Quirk::QuotedStrings.is_in(rules) {
+                    Statement::run
+                } else {
+                    Statement::run_strictly
+                };
                 let outputs =
                     run_batch::<rusqlite::Error>(tx, &statements, rules, |statement, budget| {
                         run(statement, tx, budget)
@@ -230,12 +233,13 @@ pub(super) fn run_batch<E: From<rusqlite::Error>>(
     rules: Rules,
     run: impl Fn(&Statement, &mut Budget) -> Result<Output, E>,
 ) -> Result<Vec<Output>, E> {
-    if rules < Rules::THIRD {
-        statements.iter().try_for_each(Statement::check_words)?;
+    let checks_words = Quirk::WordCheck.is_in(rules);
+    if checks_words {
+        statements.iter().try_for_each(legacy::check_words)?;
     }
     let mut budget = Budget::COMMAND;
     let outputs = statements.iter().map(|statement| {
-        if Rules::THIRD <= rules {
+        if !checks_words {
             statement.check_replicable(tx)?;
         }
         run(statement, &mut budget)

@@ -14,6 +14,7 @@ mod extension;
 mod feed;
 mod fields;
 pub(crate) mod handle;
+mod legacy;
 mod link;
 mod migrations;
 mod names;

@@ -20,7 +20,7 @@ use super::{
     Extension, Output, Sql, SqlCommand, SqlResponse, Statement, application::run_batch, cost::Cost,
     transaction::Contention,
 };
-use crate::{Abort, Sqlite, lock};
+use crate::{Abort, Sqlite, legacy::Quirk, lock};
 
 pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -80,7 +80,7 @@ impl Rehearsals {
         let outputs =
             run_batch(tx, statements, rules, |statement, budget| statement.rehearse(tx, budget))?;
         // Earlier rules do not report a change of the schema, and the batch's own is not committed.
-        if Rules::THIRD <= rules && statements.iter().all(Statement::keeps_schema) {
+        if !Quirk::UnsettledSchema.is_in(rules) && statements.iter().all(Statement::keeps_schema) {
             statements.iter().for_each(|statement| self.learn(tx, statement));
         }
         Ok(outputs)

@@ -1,18 +1,20 @@
 //! Runs a migration script that was written for plain SQLite, and controls its own transaction and
-//! foreign keys. Old entries depend on what each rule set accepts.
+//! foreign keys.
 
 use kontiki::db::Rules;
 use rusqlite::{Connection, Error, config::DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, limits::Limit};
 
+use super::legacy;
 use crate::{
     Abort,
+    legacy::Quirk,
     tokens::{span, tokens, unquoted},
     without_foreign_keys,
 };
 
 pub(super) fn execute(tx: &Connection, script: &str, rules: Rules) -> Result<(), Abort> {
-    if rules < Rules::THIRD {
-        return execute_enclosed(tx, script);
+    if Quirk::EnclosedScripts.is_in(rules) {
+        return legacy::execute_enclosed(tx, script);
     }
     let Plan { suspends_keys, parts } = Plan::of(script);
     let run = |tx: &Connection| {
@@ -27,7 +29,7 @@ pub(super) fn execute(tx: &Connection, script: &str, rules: Rules) -> Result<(),
     if suspends_keys { without_foreign_keys(tx, run) } else { run(tx) }
 }
 
-/// What the third and later rules run of a script.
+/// What is run of a script.
 pub(super) struct Plan<'a> {
     suspends_keys: bool,
     pub(super) parts: Vec<Part<'a>>,
@@ -77,7 +79,7 @@ pub(super) fn terminated(sql: &str) -> String {
 }
 
 /// Has the results of [`Connection::execute_batch`], in linear time.
-fn execute_batch(tx: &Connection, sql: &str) -> rusqlite::Result<()> {
+pub(super) fn execute_batch(tx: &Connection, sql: &str) -> rusqlite::Result<()> {
     // SQLite applies this limit to each statement of a terminated text, and to the whole of another.
     let bytes_max = tx.limit(Limit::SQLITE_LIMIT_SQL_LENGTH)?;
     if usize::try_from(bytes_max).is_ok_and(|bytes_max| bytes_max < sql.len()) {
@@ -141,49 +143,6 @@ impl Kind {
             _ => Self::Other,
         }
     }
-}
-
-/// Settings that every node already has.
-const ALWAYS_SET: [&str; 3] =
-    ["pragma foreign_keys = on", "pragma foreign_keys = 1", "pragma journal_mode = wal"];
-
-/// Before the third rules, such statements can only be at the start and the end.
-fn execute_enclosed(tx: &Connection, script: &str) -> Result<(), Abort> {
-    let tokens = tokens(script);
-    let mut body = &tokens[..];
-    while strip(&mut body, &ALWAYS_SET, First) {}
-    let suspends_keys =
-        strip(&mut body, &["pragma foreign_keys = off", "pragma foreign_keys = 0"], First);
-    strip(&mut body, &ALWAYS_SET, Last);
-    if strip(&mut body, &["begin", "begin transaction", "begin immediate"], First) {
-        strip(&mut body, &["commit", "commit transaction"], Last);
-    }
-    let execute = |tx: &Connection| Ok(execute_batch(tx, span(script, body))?);
-    if suspends_keys { without_foreign_keys(tx, execute) } else { execute(tx) }
-}
-
-#[derive(Clone, Copy)]
-enum End {
-    First,
-    Last,
-}
-
-use End::{First, Last};
-
-/// Removes the first or the last statement if it is one of `forms`, and returns whether it was.
-fn strip(tokens: &mut &[&str], forms: &[&str], end: End) -> bool {
-    let mut statements = tokens.split_inclusive(|token| *token == ";");
-    let (statement, rest) = match end {
-        First => statements.next().map(|first| (first, &tokens[first.len()..])),
-        Last => statements.next_back().map(|last| (last, &tokens[..tokens.len() - last.len()])),
-    }
-    .unwrap_or_default();
-    let text = statement.strip_suffix(&[";"]).unwrap_or(statement).join(" ");
-    let is_listed = forms.iter().any(|form| form.eq_ignore_ascii_case(&text));
-    if is_listed {
-        *tokens = rest;
-    }
-    is_listed
 }
 
 #[cfg(test)]

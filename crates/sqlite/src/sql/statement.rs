@@ -19,7 +19,7 @@ const CACHED_BYTES_MAX: usize = 4 << 10;
 const VALUE_BYTES: usize = 16;
 
 /// The tables that only queries can use.
-const RESERVED: [&str; 4] = [MIGRATIONS, "sqlite_stat1", "sqlite_stat4", "dbstat"];
+pub(super) const RESERVED: [&str; 4] = [MIGRATIONS, "sqlite_stat1", "sqlite_stat4", "dbstat"];
 
 /// The values for the placeholders of a statement, in their order.
 ///
@@ -164,18 +164,6 @@ impl Statement {
         Err(only_in_query(&unquoted(first)))
     }
 
-    /// The same before the third rules, which check a whole batch first, and also reject strings.
-    pub(super) fn check_words(&self) -> rusqlite::Result<()> {
-        let sql = self.text().to_ascii_lowercase();
-        let tokens = tokens(&sql);
-        let mut names = tokens.iter().map(|token| token.trim_matches(['"', '\'', '`', '[', ']']));
-        let explain = names.clone().find(|name| *name != ";").filter(|first| *first == "explain");
-        match explain.or_else(|| names.find(|name| RESERVED.contains(name))) {
-            Some(name) => Err(only_in_query(name)),
-            None => Ok(()),
-        }
-    }
-
     fn check_single(&self, db: &Connection) -> rusqlite::Result<()> {
         // SQLite would ignore the rest, which may be a WHERE clause.
         if self.sql.contains('\0') {
@@ -257,7 +245,7 @@ impl Statement {
     }
 }
 
-fn only_in_query(name: &str) -> rusqlite::Error {
+pub(super) fn only_in_query(name: &str) -> rusqlite::Error {
     rejection(&format!("{name} can only be used in a query"))
 }
 

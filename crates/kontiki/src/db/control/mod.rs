@@ -28,8 +28,8 @@ use tokio::sync::{Notify, watch};
 
 use self::{comparison::Comparisons, repair::Repair, space_wait::SpaceWait, upgrade::Upgrade};
 use super::{
-    DatabaseError, DatabaseStatus, Persistent, Rules, SpaceProbe, digest::Scope, error::corruption,
-    query_slots::QuerySlots, rehearsal, rows::State, syncer::lock,
+    DatabaseError, DatabaseStatus, Persistent, SpaceProbe, digest::Scope, error::corruption,
+    legacy::Quirk, query_slots::QuerySlots, rehearsal, rows::State, syncer::lock,
 };
 use crate::{
     runtime::handle_parts::Adapter,
@@ -147,7 +147,7 @@ impl Shared {
         self.status.send_if_modified(|current| std::mem::replace(current, status) != *current);
         let gate = if is_outvoted { Gate::Outvoted } else { coordinator.upgrade.gate() };
         self.negotiation.send_if_modified(|current| {
-            current.forbids_stamps = coordinator.upgrade.rules() < Rules::SECOND;
+            current.forbids_stamps = Quirk::NoStamps.is_in(coordinator.upgrade.rules());
             std::mem::replace(&mut current.gate, gate) != gate
         });
         result

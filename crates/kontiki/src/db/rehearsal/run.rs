@@ -12,8 +12,9 @@ use super::{BRIEF, Candidate};
 use crate::{
     Command, Rejection, SessionResponse as _, SessionTable, TypedResponse,
     db::{
-        Abort, Database, DatabaseError, Interrupt, Persistent, Rules, Step, Transactional,
-        error::catch_engine_panic, rows::Stored, runner::Runner, space_to_keep, syncer::lock,
+        Abort, Database, DatabaseError, Interrupt, Persistent, Step, Transactional,
+        error::catch_engine_panic, legacy::Quirk, rows::Stored, runner::Runner, space_to_keep,
+        syncer::lock,
     },
     machine::session_batch::Fresh,
     typed::{
@@ -133,7 +134,7 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
     /// Logging an abort makes it final for every attempt. The command itself might get further on other
     /// data, into statements that have never run.
     fn replacement(&self, candidate: &Candidate, response: &[u8]) -> Option<Verdict> {
-        let is_possible = Rules::FOURTH <= self.state.rules
+        let is_possible = !Quirk::NoRefusals.is_in(self.state.rules)
             && candidate.purpose != Purpose::Verbatim
             && response.len() <= candidate.entry.len().max(REFUSAL_BYTES_MAX);
         is_possible.then(|| Verdict::Replaced([&header(REFUSAL, 0), response].concat()))
