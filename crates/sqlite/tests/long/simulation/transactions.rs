@@ -81,7 +81,8 @@ fn transactions_are_strictly_serializable_and_apply_once() {
 
 #[test]
 fn no_node_starves_on_a_hot_row() {
-    seeds(2).for_each(|seed| simulate(seed, compete));
+    // In the last one, the winners take turns if each rests after its pause.
+    seeds(1).chain([121]).for_each(|seed| simulate(seed, compete));
 }
 
 async fn compete(seed: u64) {
@@ -110,7 +111,7 @@ async fn compete(seed: u64) {
         world.run_for(Duration::from_millis([80, 10][step % 2])).await;
     }
     let counts = *counts.borrow();
-    assert!(counts.iter().all(|count| 2 <= *count), "{counts:?}");
+    assert!(counts.iter().all(|count| 4 <= *count), "{counts:?}");
 }
 
 async fn run(seed: u64) -> Summary {
