@@ -84,8 +84,8 @@
 //!
 //! # Architecture
 //!
-//! The node logic is deterministic and performs no I/O. Its core is [`Replica`], which combines the
-//! Raft protocol with request tracking. [`Raft`] drives that logic from one tokio task, with
+//! The node logic is deterministic and performs no I/O. It combines the protocol from `kontiki-raft`
+//! with request tracking. [`Raft`] drives that logic from one tokio task, with
 //! dedicated threads for the log and the state machine. The deterministic simulator runs the same
 //! logic. You can replace the log ([`LogStore`]), the network ([`Transport`]), the clock
 //! ([`Clock`]) and the file system ([`Disk`]).
@@ -115,8 +115,7 @@ pub mod health;
 mod machine;
 mod metrics;
 mod multi;
-#[doc(hidden)]
-pub mod node_logic;
+mod node_logic;
 mod platform;
 pub mod protocol;
 #[cfg(feature = "serde")]

@@ -1,15 +1,9 @@
-//! The entries and messages of the protocol, and a node without I/O.
+//! The entries and messages of the protocol.
 //!
 //! A custom [log](crate::storage) or [transport](crate::transport) stores and carries these types.
-//! To run Raft in your own event loop, drive a [`Replica`].
+//! To run Raft in your own event loop, use the crate `kontiki-raft`.
 
 pub use kontiki_raft::{
-    AppendEntries, AppendEntriesReply, AppendResult, Body, Entry, Envelope, Extension, Message,
-    Payload, Promotion, Proposal, ProposalId, Purpose, Readmission, Report, RequestVote,
-    RequestVoteReply, RestoreError, Round, Session, VoteKind,
-};
-
-pub use crate::node_logic::{
-    event::{Action, Answer, Event, RequestId},
-    replica::Replica,
+    Body, Entry, Envelope, Extension, Message, Payload, Promotion, Purpose, Report, RestoreError,
+    Session,
 };

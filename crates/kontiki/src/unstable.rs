@@ -1,6 +1,8 @@
 //! The parts of a node and of a [`Host`](crate::Host) that the simulator and the server use. They have
 //! no stability guarantee.
 
+pub use kontiki_raft::RaftCore;
+
 use crate::{
     Applied, Bytes, ProposeError, Raft, StateMachine, Timestamp, runtime::request::Deadline,
 };

@@ -93,4 +93,5 @@ pub use api::{
 };
 pub use bytes::Bytes;
 pub use consensus::{append::Contradiction, core::RaftCore};
+#[doc(hidden)] // public for the recovery tools of `kontiki`
 pub use repair::force::ForcePlan;

@@ -188,22 +188,23 @@ impl Node {
         }
         let next = recovered.last.index.next();
         recovered.damaged = disk.is_corrupt.then_some(next..=next);
+        let mut config = Config::new(id, id.get());
         // One entry per message, so that old entries can be replicated without the leader's no-op.
-        let mut config = Config { append_bytes_max: 1, ..Config::new(id, id.get()) };
+        config.append_bytes_max = 1;
         // Duplicates of a follower's request would otherwise queue up without bound.
         config.pending_reads_max = 1;
         config.awaits_all_founders = setup.awaits_all_founders;
         config.clock_drift_ppm_max = u32::from(setup.lease_reader == Some(id));
-        let start =
-            if setup.witness == Some(id) { RaftCore::restore_witness } else { RaftCore::new };
-        let mut core = start(config, recovered, NOW).expect("the durable state is consistent");
-        core.allow_fast_failover(setup.is_sticky);
+        config.is_witness = setup.witness == Some(id);
+        let mut core =
+            RaftCore::new(config, recovered, NOW).expect("the durable state is consistent");
+        let mut options = core.options();
+        options.allows_fast_failover = setup.is_sticky;
         if setup.requires_two_copies {
-            core.require_two_copies(|command| command == EXEMPT);
+            options.single_copy_filter = Some(|command| command == EXEMPT);
         }
-        if setup.has_extensions {
-            core.enable_reports(Reporting::Periodic);
-        }
+        options.reporting = setup.has_extensions.then_some(Reporting::Periodic);
+        core.set_options(options);
         let (log, pending) = (disk.log.clone(), VecDeque::new());
         let read = Read::Idle;
         let mut node = Self { id, defers_sync, setup, core, disk, log, pending, applied: 0, read };
@@ -338,7 +339,7 @@ impl Node {
                 let Envelope { to, message } = self.load(outbound);
                 sent.push(Delivery { to, event: Event::Receive(self.id, message) });
             }
-            for (to, extension) in self.core.take_extensions() {
+            for (to, extension) in effects.extensions.drain(..) {
                 if matches!(extension.items[..], [ExtensionItem::Read(_)]) {
                     sent.push(Delivery { to, event: Event::ReceiveExtension(self.id, extension) });
                 }

@@ -70,12 +70,6 @@ pub enum Fault {
         /// The entry that contains the command.
         at: EntryId,
     },
-    /// Never returned. Only the retried command fails, with [`SessionError::ResponseUnreadable`].
-    #[error("cannot decode the cached session response for entry {at}")]
-    ResponseUnreadable {
-        /// The entry that contains the retried command.
-        at: EntryId,
-    },
     /// An entry was corrupted between the log and the state machine, most likely by faulty memory.
     #[doc(alias = "CorruptEntry")]
     #[error("checksum mismatch in entry {at}; check this machine for faulty memory")]

@@ -1,18 +1,15 @@
 //! The deterministic node logic around the Raft core.
 //!
 //! Workers take jobs and return events, without threads, clocks or sockets. The runtime drives them
-//! from threads and the simulator from its event queue, so both run the same code. This module is
-//! internal and has no stability guarantee. Other crates import it from
-//! [`unstable`](crate::unstable).
+//! from threads and the simulator from its event queue, so both run the same code. Other crates import
+//! this module from [`unstable`](crate::unstable).
 
 mod apply;
-pub(crate) mod event;
 pub mod lifecycle;
 pub(crate) mod log;
 mod node;
 mod observation;
 mod recovery;
-pub(crate) mod replica;
 pub(crate) mod requests;
 mod snapshots;
 pub(crate) mod status;
@@ -38,6 +35,7 @@ pub use node::{Node, NodeAction, NodeSettings};
 pub use observation::{Observation, Observer};
 pub use recovery::{Start, recover};
 pub(crate) use requests::allowance::Allowance;
+pub use requests::answer::{Answer, RequestId};
 pub use snapshots::transfer;
 
 pub use crate::machine::{

@@ -1,10 +1,10 @@
 //! Lets the simulator's checkers follow a [`Node`](super::Node) that runs on a
 //! [`Host`](crate::Host).
 
-use kontiki_raft::{Apply, Envelope, SoftState, Status};
+use kontiki_raft::{Apply, Envelope, Input, SoftState, Status};
 
 use super::{ApplyJob, LogEvent, LogJob, NodeAction};
-use crate::{Event, Fault, SnapshotTransfer, StateMachine};
+use crate::{Fault, SnapshotTransfer, StateMachine};
 
 /// Receives the inputs and actions of a node.
 pub type Observer = Box<dyn FnMut(&Observation<'_>) + Send>;
@@ -13,8 +13,8 @@ pub type Observer = Box<dyn FnMut(&Observation<'_>) + Send>;
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Observation<'a> {
-    /// The node is about to handle an event.
-    Input(&'a Event),
+    /// The node is about to handle an input.
+    Input(&'a Input),
     /// The node is about to handle the result of a log job.
     Logged(&'a LogEvent),
     /// The node submits a log job, and has this state afterwards.

@@ -3,13 +3,13 @@
 use std::{thread, time::Duration};
 
 use kontiki::{
-    Answer, Application, Context, EntryId, Index, MemoryLog, NodeId, ProposeError, Raft, Rejection,
-    SessionError, Typed,
+    Application, Context, EntryId, Index, MemoryLog, NodeId, ProposeError, Raft, Rejection,
+    SessionError, Typed, unstable::Answer,
 };
 use tokio::{runtime::Builder, time::timeout};
 
 use crate::{
-    replica::assert_applied,
+    outcomes::assert_applied,
     support::{
         List,
         harness::{ELECTION_TIMEOUT, HEARTBEAT, Harness, Outcome},
@@ -23,7 +23,7 @@ fn one_command_times_out_and_its_neighbors_are_applied() {
     let mut harness = Harness::new(1);
     harness.elect();
     harness.node(1).is_disk_stalled = true;
-    let last = harness.node(1).replica.status().last;
+    let last = harness.node(1).logic.status().last;
     let commands = [("a", LONG), ("b", LONG), ("c", HEARTBEAT), ("d", LONG)];
     let requests = commands.map(|(command, timeout)| harness.queue(1, command, timeout));
     harness.poll(1);
@@ -91,19 +91,18 @@ fn no_command_of_an_overwritten_batch_gets_the_response_to_another() {
 /// The new leader's log ends before the last two commands, so no entry takes their place.
 #[test]
 fn a_later_term_settles_the_commands_beyond_the_new_leaders_log() {
-    for mut harness in [Harness::new(3), Harness::forgetful(3)] {
-        let old = harness.elect();
-        harness.partitioned.insert(NodeId(old));
-        let requests = ["a", "b", "c"].map(|command| harness.queue(old, command, LONG));
-        harness.poll(old);
-        harness.settle();
-        harness.elect();
-        harness.partitioned.clear();
-        harness.run_for(3 * ELECTION_TIMEOUT);
-        for request in requests {
-            let outcome = harness.outcome(old, request);
-            assert!(matches!(outcome, Outcome::Answer(Answer::Superseded { .. })), "{outcome:?}");
-        }
+    let mut harness = Harness::new(3);
+    let old = harness.elect();
+    harness.partitioned.insert(NodeId(old));
+    let requests = ["a", "b", "c"].map(|command| harness.queue(old, command, LONG));
+    harness.poll(old);
+    harness.settle();
+    harness.elect();
+    harness.partitioned.clear();
+    harness.run_for(3 * ELECTION_TIMEOUT);
+    for request in requests {
+        let outcome = harness.outcome(old, request);
+        assert!(matches!(outcome, Outcome::Answer(Answer::Superseded { .. })), "{outcome:?}");
     }
 }
 

@@ -2,7 +2,11 @@
 
 use std::time::Duration;
 
-use kontiki::{Answer, Body, Bytes, NodeId, Raft, RequestId};
+use kontiki::{
+    Body, Bytes, NodeId, Raft,
+    unstable::{Answer, RequestId},
+};
+use kontiki_raft::Input;
 
 use crate::support::{
     Cluster, List, WAIT_LIMIT, eventually,
@@ -22,9 +26,6 @@ fn is_append(flight: &Flight) -> bool {
 /// Returns a cluster, its leader and a follower. Commands that start with `id:` are unique.
 fn start() -> (Harness, u64, u64) {
     let mut harness = Harness::new(3);
-    for id in 1..=3 {
-        harness.node(id).replica.identify_commands(|command| command.starts_with(b"id:"));
-    }
     let leader = harness.elect();
     (harness, leader, leader % 3 + 1)
 }
@@ -40,7 +41,7 @@ fn fail_over(harness: &mut Harness, leader: u64, is_lost: fn(&Flight) -> bool) {
     }
     harness.partitioned.insert(NodeId(leader));
     for id in (1..=3).filter(|&id| id != leader) {
-        harness.node(id).replica.on_peer_exited(NodeId(leader));
+        harness.handle(id, Input::PeerExited { id: NodeId(leader) });
         harness.poll(id);
     }
     harness.run_for(HEARTBEAT / 2);

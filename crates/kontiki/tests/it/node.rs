@@ -4,13 +4,14 @@
 use std::{io::ErrorKind, sync::Arc, sync::mpsc, time::Duration};
 
 use kontiki::{
-    Answer, Config, EntryId, Event, Index, Membership, NodeId, ReadError, ReadMode, Recovered,
-    Rejection, Replica, RequestId, Role, SnapshotMeta, Timestamp,
+    Config, EntryId, Index, Membership, NodeId, ReadError, ReadMode, Recovered, Rejection, Role,
+    SnapshotMeta, Timestamp,
     unstable::{
-        ApplyEvent, ApplyJob, LogEvent, LogJob, Node, NodeAction, NodeSettings, Position, Reply,
-        Start,
+        Answer, ApplyEvent, ApplyJob, LogEvent, LogJob, Node, NodeAction, NodeSettings, Position,
+        Reply, RequestId, Start,
     },
 };
+use kontiki_raft::{Input, RaftCore};
 
 use crate::support::List;
 
@@ -38,11 +39,11 @@ impl SingleNode {
             is_pristine: true,
             ..Recovered::default()
         };
-        let replica = Replica::new(Config::new(NodeId(1), 7), recovered, now).unwrap();
+        let core = RaftCore::new(Config::new(NodeId(1), 7), recovered, now).unwrap();
         let position =
             Position { applied: EntryId::ZERO, membership: Some(membership), has_state: true };
         let start = Start { position, is_in_memory: true, newest: None };
-        let mut single = Self { node: Node::new(replica, start, SETTINGS, now), now };
+        let mut single = Self { node: Node::new(core, start, SETTINGS, now), now };
         while single.node.status().soft_state.role != Role::Leader {
             single.now = single.now.max(single.node.next_deadline().unwrap());
             single.poll();
@@ -53,12 +54,7 @@ impl SingleNode {
     }
 
     fn propose(&mut self) -> RequestId {
-        self.node.ask(self.now, "client", |id, deadline| Event::Propose {
-            id,
-            command: "a".into(),
-            is_session: false,
-            deadline,
-        })
+        self.node.propose("client", "a".into(), false, None, self.now + SETTINGS.request_timeout)
     }
 
     /// Polls the node, and returns all actions other than log jobs.
@@ -144,8 +140,8 @@ fn a_received_snapshot_is_reused_once_the_log_reaches_it() {
     single.propose();
     single.poll();
     let meta = SnapshotMeta { last: single.node.status().last, membership };
-    let event = Event::SnapshotReceived { from: NodeId(2), meta: meta.clone() };
-    single.node.handle(single.now, event);
+    let input = Input::SnapshotReceived { from: NodeId(2), meta: meta.clone() };
+    single.node.handle(single.now, input);
     single.apply(meta.last.index, Vec::new());
     single.node.save("operator");
     let is_it = |action: &NodeAction<_, _>| {

@@ -6,6 +6,7 @@ use crate::NodeId;
 
 /// The configuration of a node. [`Config::new`] provides the defaults.
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct Config {
     /// This node's ID. Must not be 0.
     pub id: NodeId,
@@ -79,6 +80,15 @@ pub struct Config {
     /// How long a sole voter with an empty log waits before it campaigns. If it has lost its disk, the
     /// transport can stop it in that time, once a former peer connects. Default: zero.
     pub sole_founder_delay: Duration,
+    /// Whether this member was added as a witness. It then emits no [`Apply`](crate::Apply), needs
+    /// no snapshots, and rejects proposals and reads. Default: false. The `kontiki` crate overwrites it.
+    pub is_witness: bool,
+    /// Whether this node has ever contacted a peer, for a driver that records that outside the log.
+    /// Default: false. The `kontiki` crate overwrites it.
+    ///
+    /// A corrupted log may have lost the entries that added the other members. If this is set, such
+    /// a node starts and waits for a leader even though it appears to be the only member.
+    pub has_had_peers: bool,
 }
 
 impl Config {
@@ -108,6 +118,8 @@ impl Config {
             keeps_sessions: true,
             awaits_all_founders: true,
             sole_founder_delay: Duration::ZERO,
+            is_witness: false,
+            has_had_peers: false,
         }
     }
 

@@ -12,21 +12,22 @@
 use std::{fmt, ops::RangeInclusive, sync::Arc};
 
 use crate::{
-    ChangeError, Entry, EntryId, Envelope, HardState, Index, Membership, NodeId, ProposalId,
-    ReadId, Role, Session, SnapshotMeta, Term,
+    ChangeError, Entry, EntryId, Envelope, Extension, HardState, Index, Membership, NodeId,
+    ProposalId, ReadId, Role, Session, SnapshotMeta, Term,
 };
 
 /// The output of one call to [`poll`](crate::RaftCore::poll). Reuse the same value across calls to
 /// avoid allocations.
 #[doc(alias = "Ready")]
 #[derive(Debug, Default)]
+#[non_exhaustive]
 pub struct Effects {
     /// Messages to send. They may be sent before, during or after `write`, and may be dropped.
     pub messages: Vec<Outbound>,
     /// A log write to persist. Writes must be executed in order.
     pub write: Option<LogWrite>,
     /// Work for the state machine, in order. These entries are committed, and locally durable unless they
-    /// are [applied early](crate::RaftCore::apply_early).
+    /// are [applied early](crate::Options::needs_durable_log).
     pub apply: Vec<Apply>,
     /// The outcomes of proposals.
     pub proposals: Vec<ProposalOutcome>,
@@ -42,6 +43,26 @@ pub struct Effects {
     /// The new membership and the entry that introduced it, if the membership changed. The driver
     /// should update its peer connections.
     pub membership: Option<(EntryId, Arc<Membership>)>,
+    /// A newly detected range of lost entries. The driver must persist it, and pass it in
+    /// [`Recovered::damaged`](crate::Recovered::damaged) at the next startup.
+    ///
+    /// The leader can detect a loss that local checksums cannot, for example when the data
+    /// directory was replaced with an older copy.
+    #[doc(alias("data loss", "rollback"))]
+    pub lost: Option<RangeInclusive<Index>>,
+    /// A node that has sent an append request, although its term has another leader. Voters have
+    /// then lost their votes or their membership, and both leaders may acknowledge writes. The core
+    /// cannot tell which is stale, so the driver should report it.
+    #[doc(alias = "split_brain")]
+    pub second_leader: Option<NodeId>,
+    /// Extensions to send, and their recipients. There are none without
+    /// [`Options::reporting`](crate::Options::reporting). Report a recipient that cannot receive them
+    /// with [`Input::ExtensionUnsupported`](crate::Input::ExtensionUnsupported).
+    pub extensions: Vec<(NodeId, Extension)>,
+    /// The log's disk has been idle for a while. The driver should make a harmless durable write,
+    /// and pass [`Input::DiskProbed`](crate::Input::DiskProbed) when it completes. Otherwise, a disk
+    /// that hangs goes unnoticed until it is needed.
+    pub probes_disk: bool,
 }
 
 impl Effects {
@@ -57,6 +78,10 @@ impl Effects {
             && self.purge.is_none()
             && self.snapshots.is_empty()
             && self.membership.is_none()
+            && self.lost.is_none()
+            && self.second_leader.is_none()
+            && self.extensions.is_empty()
+            && !self.probes_disk
     }
 
     pub(crate) fn clear(&mut self) {
@@ -69,6 +94,10 @@ impl Effects {
         self.purge = None;
         self.snapshots.clear();
         self.membership = None;
+        self.lost = None;
+        self.second_leader = None;
+        self.extensions.clear();
+        self.probes_disk = false;
     }
 }
 
@@ -302,7 +331,7 @@ pub enum Rejection {
     /// that must store the second copy, or for a follower to report its disk space. Retry later.
     NotReady,
     /// The leader could not reach a quorum, or its response timed out. Also returned by a leader that
-    /// [requires two copies](crate::RaftCore::require_two_copies) while it has only a witness, and
+    /// [requires two copies](crate::Options::single_copy_filter) while it has only a witness, and
     /// for a membership change that would leave no voter with a usable copy of the data, or too
     /// few working voters. A typed request also gets it if the state machines are stuck in an
     /// entry. [`RaftCore::health`](crate::RaftCore::health) names the members at fault.

@@ -4,7 +4,7 @@
 //! may be lost, delayed, duplicated or reordered. They never change a term or count towards a
 //! commit, and the protocol works without them.
 //!
-//! A core sends none until [`enable_reports`](crate::RaftCore::enable_reports) is called. A peer that cannot receive them
+//! A core sends none without [`Options::reporting`](crate::Options::reporting). A peer that cannot receive them
 //! is judged by its replies to appends alone.
 
 use std::time::Duration;
@@ -82,7 +82,7 @@ pub struct HealthReport {
     pub is_full: bool,
     /// Whether a write to the log's disk is overdue.
     pub is_stalled: bool,
-    /// Whether the sender [requires two copies](crate::RaftCore::require_two_copies).
+    /// Whether the sender [requires two copies](crate::Options::single_copy_filter).
     pub requires_two_copies: bool,
     /// The members with which the sender exchanges reports in both directions.
     pub reachable: Vec<NodeId>,

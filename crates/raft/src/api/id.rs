@@ -210,7 +210,7 @@ impl EntryId {
     /// Returns whether a log ending at `self` is at least as up-to-date as one ending at `other`.
     /// Terms are compared first, then indexes (§5.4.1).
     #[must_use]
-    pub fn is_up_to_date_with(self, other: Self) -> bool {
+    pub(crate) fn is_up_to_date_with(self, other: Self) -> bool {
         (other.term, other.index) <= (self.term, self.index)
     }
 }

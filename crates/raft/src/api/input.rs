@@ -127,7 +127,7 @@ pub enum Input {
         id: NodeId,
     },
     /// A peer's process appears to have exited, for example because its connections closed and a new
-    /// one was refused. Its followers may [elect at once](crate::RaftCore::allow_fast_failover). A
+    /// one was refused. Its followers may [elect at once](crate::Options::allows_fast_failover). A
     /// wrong report never affects safety, and deposes a leader only if a quorum has lost it.
     PeerExited {
         /// The peer.
@@ -158,6 +158,6 @@ pub enum Input {
         /// The peer.
         id: NodeId,
     },
-    /// The probe requested by [`take_disk_probe`](crate::RaftCore::take_disk_probe) has completed.
+    /// The probe requested by [`Effects::probes_disk`](crate::Effects::probes_disk) has completed.
     DiskProbed,
 }

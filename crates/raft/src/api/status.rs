@@ -34,6 +34,7 @@ impl fmt::Display for Role {
 
 /// A point-in-time view of a node's state, borrowed from the core.
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct Status<'a> {
     /// The node's ID.
     pub id: NodeId,

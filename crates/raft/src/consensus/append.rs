@@ -129,14 +129,6 @@ impl RaftCore {
     pub fn contradiction(&self) -> Option<Contradiction> {
         self.contradiction
     }
-
-    /// Returns a node that has sent an append request since the last call, although its term has
-    /// another leader. Voters have then lost their votes or their membership, and both leaders may
-    /// acknowledge writes. The core cannot tell which is stale, so the driver should report it.
-    #[doc(alias = "split_brain")]
-    pub fn take_second_leader(&mut self) -> Option<NodeId> {
-        self.second_leader.take()
-    }
 }
 
 impl Following {

@@ -43,17 +43,13 @@ use crate::{
 /// 1. Send messages at any time. Messages that depend on a pending write are withheld by the core.
 /// 2. Execute writes in order, and return each ticket in [`Input::Persisted`] once the write is
 ///    durable.
-/// 3. Apply entries in order. They are committed *and* locally durable, unless the driver has called
-///    [`apply_early`](Self::apply_early).
+/// 3. Apply entries in order. They are committed *and* locally durable, unless they are
+///    [applied early](Options::needs_durable_log).
 /// 4. Pass [`Input::Timeout`] at [`next_deadline`](Self::next_deadline). A late timeout affects
 ///    liveness but not safety.
-/// 5. After each [`poll`](Self::poll), call [`take_lost`](Self::take_lost) and persist the range.
-///    Otherwise, a restart lets a node vote that has lost acknowledged entries.
+/// 5. Persist [`Effects::lost`]. Otherwise, a restart lets a node vote that has lost acknowledged
+///    entries.
 /// 6. Check [`contradiction`](Self::contradiction) after each poll, and stop the node if there is one.
-///    Report the result of [`take_second_leader`](Self::take_second_leader).
-/// 7. With [reports](Self::enable_reports), also do this after each poll: send the results of
-///    [`take_extensions`](Self::take_extensions), and probe the disk if
-///    [`take_disk_probe`](Self::take_disk_probe) returns `true`.
 #[doc(alias = "RawNode")]
 #[derive(Clone, Debug)]
 pub struct RaftCore {
@@ -123,30 +119,22 @@ impl RaftCore {
     /// # Errors
     ///
     /// Returns an error if the configuration is invalid or the recovered state is inconsistent.
-    pub fn new(config: Config, recovered: Recovered, now: Timestamp) -> Result<Self, RestoreError> {
-        Self::restore(config, recovered, false, now)
-    }
-
-    /// Like [`new`](Self::new), for a driver that records outside the log whether this node has
-    /// ever contacted a peer.
-    ///
-    /// A corrupted log may have lost the entries that added the other members. If `has_had_peers`
-    /// is true, such a node starts and waits for a leader even though it appears to be the only
-    /// member.
-    ///
-    /// # Errors
-    ///
-    /// See [`new`](Self::new).
-    pub fn restore(
-        config: Config,
-        recovered: Recovered,
-        has_had_peers: bool,
+    pub fn new(
+        mut config: Config,
+        mut recovered: Recovered,
         now: Timestamp,
     ) -> Result<Self, RestoreError> {
+        if config.is_witness {
+            // A witness applies nothing, supplies no entries, and cannot be the only member.
+            recovered.applied = recovered.log_start.index;
+            config.log_keep_bytes = 0;
+            config.log_cache_bytes_max = 0;
+            config.has_had_peers = true;
+        }
         config.validate().map_err(RestoreError::Config)?;
         recovered.validate()?;
-        check_corruption(config.id, &recovered, has_had_peers)?;
-        check_state(config.id, &recovered, has_had_peers)?;
+        check_corruption(config.id, &recovered, config.has_had_peers)?;
+        check_state(config.id, &recovered, config.has_had_peers)?;
         let mut rng = Rng::new(config.seed);
         let forwarded = Forwarded::new(rng.next_u64());
         let forwarded_reads = ForwardedReads::new(rng.next_u64());
@@ -170,6 +158,12 @@ impl RaftCore {
         };
         core.assert_invariants();
         Ok(core)
+    }
+
+    /// Returns the configuration.
+    #[must_use]
+    pub fn config(&self) -> &Config {
+        &self.node.config
     }
 
     /// Returns the optional behavior that is enabled.
@@ -282,6 +276,10 @@ impl RaftCore {
         if !matches!(state, State::Stopped) {
             self.emit_reports();
         }
+        effects.extensions.append(&mut self.node.outbox.extensions);
+        effects.probes_disk = self.node.disk.take_probe(self.node.now);
+        effects.lost = self.node.corruption.as_mut().and_then(Corruption::take_unreported);
+        effects.second_leader = self.second_leader.take();
         let soft_state = self.soft_state();
         let node = &mut self.node;
         if self.reported != Some(soft_state) {

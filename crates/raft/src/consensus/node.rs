@@ -64,6 +64,7 @@ pub(crate) struct Outbox {
 impl Outbox {
     pub(crate) fn shrink_to_fit(&mut self) {
         self.ready.shrink_to_fit();
+        self.extensions.shrink_to_fit();
         self.proposals.shrink_to_fit();
         self.reads.shrink_to_fit();
     }
@@ -107,6 +108,7 @@ impl Node {
             applying: Applying::new(applied, log_start.index),
             timer,
             outbox: Outbox::default(),
+            is_witness: config.is_witness,
             config,
             options: Options::default(),
             now,
@@ -115,7 +117,6 @@ impl Node {
             corruption,
             corrupt_peers: CorruptPeers::default(),
             peer_stores: PeerStores::default(),
-            is_witness: false,
             is_throttled: false,
         })
     }

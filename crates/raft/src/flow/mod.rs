@@ -13,14 +13,6 @@ use crate::{
 };
 
 impl RaftCore {
-    /// Lets a leader skip a periodic heartbeat while all followers are acknowledging its entries.
-    ///
-    /// This saves work on a host with many busy groups. Each follower is still sent a heartbeat
-    /// within a third of the election timeout after the last message that it acknowledged.
-    pub fn skip_redundant_heartbeats(&mut self) {
-        self.node.options.skips_heartbeats = true;
-    }
-
     /// Reports the completed message of an [`Outbound::SendStored`](crate::Outbound::SendStored) that
     /// is being sent. Then call [`poll`](Self::poll).
     ///

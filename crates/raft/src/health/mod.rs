@@ -10,25 +10,12 @@ pub(crate) mod reports;
 mod tolerance;
 
 use self::{assessment::Assessment, reports::Reports};
-use crate::{
-    Extension, ExtensionItem, Health, NodeId, RaftCore, Reporting, Round, Timestamp, Tolerance,
-};
+use crate::{Extension, ExtensionItem, Health, NodeId, RaftCore, Round, Timestamp, Tolerance};
 
 impl RaftCore {
-    /// Makes this node exchange health reports with the other members. The driver must then send
-    /// the [extensions](Self::take_extensions) and deliver those that it receives.
-    ///
-    /// Membership changes use the reports to keep a usable copy of the data among the voters. See
-    /// also [`health`](Self::health).
-    pub fn enable_reports(&mut self, reporting: Reporting) {
-        let mut options = self.options();
-        options.reporting = Some(reporting);
-        self.set_options(options);
-    }
-
     /// Returns the health of the cluster, based on the current reports of its members.
     ///
-    /// Returns `None` unless this node has been [reporting](Self::enable_reports) for one election
+    /// Returns `None` unless this node has been [reporting](crate::Options::reporting) for one election
     /// timeout.
     #[must_use]
     pub fn health(&self) -> Option<Health> {
@@ -56,13 +43,6 @@ impl RaftCore {
         // A peer without reports must acknowledge an append that is sent after this time.
         self.reports.advance_round(self.node.now);
         self.reports.request(&self.node)
-    }
-
-    /// Returns the extensions to send and their recipients. Call this after each
-    /// [`poll`](Self::poll). Report a recipient that cannot receive extensions with
-    /// [`Input::ExtensionUnsupported`](crate::Input::ExtensionUnsupported).
-    pub fn take_extensions(&mut self) -> Vec<(NodeId, Extension)> {
-        std::mem::take(&mut self.node.outbox.extensions)
     }
 
     /// Withdraws an [`Input::ExtensionUnsupported`](crate::Input::ExtensionUnsupported), because the
@@ -103,22 +83,15 @@ impl RaftCore {
 
     /// Returns whether the log's disk has had work for [`storage_stall_timeout`](crate::Config::storage_stall_timeout),
     /// and has completed none. Such a node may still serve, but it can neither vote nor acknowledge entries.
-    /// An idle disk is examined only with [periodic reports](Reporting::Periodic).
+    /// An idle disk is examined only with [periodic reports](crate::Reporting::Periodic).
     #[must_use]
     pub fn is_disk_hung(&self) -> bool {
         self.node.is_disk_hung()
     }
 
-    /// Returns `true` once whenever the log's disk has been idle for a while. The driver should then
-    /// make a harmless durable write, and pass [`Input::DiskProbed`](crate::Input::DiskProbed) when
-    /// it completes. Otherwise, a disk that hangs goes unnoticed until it is needed.
-    pub fn take_disk_probe(&mut self) -> bool {
-        self.node.disk.take_probe(self.node.now)
-    }
-
     /// Rejects proposals as [`Busy`](crate::Rejection::Busy) while the uncommitted commands would
     /// exceed `bytes`, so that a burst cannot overrun a small disk. One command is always allowed.
-    /// It also limits the entries that are [applied early](Self::apply_early).
+    /// It also limits the entries that are [applied early](crate::Options::needs_durable_log).
     pub fn set_write_window(&mut self, bytes: Option<usize>) {
         self.node.disk.set_window(bytes);
     }

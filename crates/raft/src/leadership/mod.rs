@@ -24,22 +24,6 @@ use crate::{
 };
 
 impl RaftCore {
-    /// Lets the followers of this node elect a successor as soon as they receive
-    /// [`Input::PeerExited`](crate::Input::PeerExited) for it. Applies from its next term as the
-    /// leader, and never if lease reads are enabled. Disabled by default.
-    pub fn allow_fast_failover(&mut self, is_allowed: bool) {
-        self.node.options.allows_fast_failover = is_allowed;
-    }
-
-    /// Makes this node transfer its leadership if a peer would commit much faster. This needs
-    /// [periodic reports](crate::Reporting::Periodic) from all voters.
-    ///
-    /// A peer with a lower [priority](crate::Config::priority) takes over only from a leader with a
-    /// slow disk. A peer with a higher one does not get the leadership back while its disk is slow.
-    pub fn yield_when_slow(&mut self) {
-        self.node.options.yields_when_slow = true;
-    }
-
     /// Returns the last term in which this node stepped down because a quorum acknowledged its
     /// heartbeats but did not receive its entries. This indicates that large outgoing packets are
     /// being dropped.

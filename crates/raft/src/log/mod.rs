@@ -9,7 +9,7 @@ pub(crate) mod writes;
 
 use std::sync::Arc;
 
-use crate::{Bytes, EntryId, Index, Membership, RaftCore, Term};
+use crate::{EntryId, Index, Membership, RaftCore, Term};
 
 /// Log queries.
 impl RaftCore {
@@ -98,20 +98,8 @@ impl RaftCore {
         self.retention.set_snapshot_bytes(bytes);
     }
 
-    /// Emits committed entries without waiting for this node's disk while that is slow, which means
-    /// that a sync takes a tenth of the heartbeat interval. Set it on every data node, because a leader
-    /// must also keep sending to such a follower.
-    ///
-    /// The driver must not make any state durable beyond [`settled_index`](Self::settled_index),
-    /// including snapshots. Memberships, and the commands for which `needs_durable_log` returns `true`,
-    /// still wait for the disk, and so do all entries after them.
-    pub fn apply_early(&mut self, needs_durable_log: fn(&Bytes) -> bool) {
-        self.node.options.needs_durable_log = Some(needs_durable_log);
-        self.pause_early_apply(false);
-    }
-
-    /// Suspends or resumes [`apply_early`](Self::apply_early), so that the log can catch up with the
-    /// state machine.
+    /// Suspends or resumes [applying early](crate::Options::needs_durable_log), so that the log can
+    /// catch up with the state machine.
     pub fn pause_early_apply(&mut self, is_paused: bool) {
         self.node.applying.pause_early(is_paused);
     }
@@ -122,7 +110,7 @@ impl RaftCore {
         self.node.settled_index()
     }
 
-    /// Returns whether entries that were [emitted early](Self::apply_early) are not durable yet.
+    /// Returns whether entries that were [emitted early](crate::Options::needs_durable_log) are not durable yet.
     #[must_use]
     pub fn is_apply_ahead(&self) -> bool {
         early::is_apply_ahead(&self.node)
@@ -143,18 +131,6 @@ impl RaftCore {
     /// one write and one batch for the state machine in flight. The leader resends what it drops.
     pub fn throttle(&mut self, is_throttled: bool) {
         self.node.is_throttled = is_throttled;
-    }
-
-    /// Returns whether the node is [throttled](Self::throttle).
-    #[must_use]
-    pub fn is_throttled(&self) -> bool {
-        self.node.is_throttled
-    }
-
-    /// Stops caching entries once all replicas have them and they were passed to the state machine.
-    /// Only a new member would need them, and it is served from the log.
-    pub fn evict_eagerly(&mut self) {
-        self.node.options.evicts_eagerly = true;
     }
 
     /// Evicts all entries that can be read back from the log, and frees unused buffer capacity.

@@ -89,7 +89,8 @@ impl Replication {
     /// has not stored it. It cannot commit before then anyway.
     ///
     /// The learner could otherwise be elected, while that voter crashes and loses the entry. That is
-    /// safe, but resembles a rollback of the voter's disk, so a voter of an earlier release fences itself.
+    /// safe, but resembles a rollback of the voter's disk. The restarted voter would report a dispute
+    /// with a legitimate leader, and ignore its messages.
     pub(crate) fn unstored_promotion(&self, node: &Node, to: NodeId) -> Option<Index> {
         let [voter] = node.memberships.current().outgoing[..] else { return None };
         let at = node.memberships.current_at().index;

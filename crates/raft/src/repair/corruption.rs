@@ -44,7 +44,7 @@ impl Corruption {
     }
 
     /// Returns the range once, if the driver does not know it.
-    pub(super) fn take_unreported(&mut self) -> Option<RangeInclusive<Index>> {
+    pub(crate) fn take_unreported(&mut self) -> Option<RangeInclusive<Index>> {
         std::mem::take(&mut self.is_unreported).then(|| self.range())
     }
 

@@ -9,21 +9,9 @@ pub(crate) mod readmission;
 pub(crate) mod rollback;
 pub(crate) mod state_loss;
 
-use std::ops::RangeInclusive;
-
 use crate::{Index, RaftCore};
 
 impl RaftCore {
-    /// Returns a newly detected range of lost entries, once.
-    ///
-    /// The leader can detect a loss that local checksums cannot, for example when the data
-    /// directory was replaced with an older copy. The driver must persist the range and pass it in
-    /// [`Recovered::damaged`](crate::Recovered::damaged) at the next startup.
-    #[doc(alias("data loss", "rollback"))]
-    pub fn take_lost(&mut self) -> Option<RangeInclusive<Index>> {
-        self.node.corruption.as_mut()?.take_unreported()
-    }
-
     /// Treats the state machine as lost, although the log may have the entries that it needs. Has no
     /// effect on a witness, or without another data node.
     pub fn request_snapshot(&mut self) {

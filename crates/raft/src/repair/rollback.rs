@@ -10,7 +10,7 @@
 //! 2. The leader excludes the follower from quorums, and sends [`Readmission::LOST`] with the match
 //!    index.
 //! 3. The follower confirms the loss against its own log, marks itself corrupt, and is repaired as
-//!    `readmission` describes. The driver persists the marker (see [`take_lost`](crate::RaftCore::take_lost)).
+//!    `readmission` describes. The driver persists the marker (see [`Effects::lost`](crate::Effects::lost)).
 //!
 //! A newly elected leader has no match indexes, so it cannot detect an earlier rollback. For the
 //! detection of lost *messages*, see `flow::link`.

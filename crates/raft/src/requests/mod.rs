@@ -16,27 +16,13 @@ mod space;
 
 use self::space::Space;
 use crate::{
-    Body, Bytes, Entry, EntryId, NodeId, Payload, Proposal, ProposalId, ProposalOutcome, RaftCore,
-    ReadId, ReadMode, ReadOutcome, ReadRequest, Rejection, Timestamp,
+    Body, Entry, EntryId, NodeId, Payload, Proposal, ProposalId, ProposalOutcome, RaftCore, ReadId,
+    ReadMode, ReadOutcome, ReadRequest, Rejection, Timestamp,
     consensus::{core::State, leader::Leading, node::Node},
     witness::copies,
 };
 
 impl RaftCore {
-    /// Sets a predicate for commands that are accepted even when disks are full.
-    ///
-    /// Use it for commands that free space, such as deletions. This works because a disk is
-    /// reported as full while the log still has some space in reserve.
-    #[doc(alias("accept_when_full", "nospace"))]
-    pub fn take_without_space(&mut self, needs_no_space: fn(&Bytes) -> bool) {
-        self.node.options.needs_no_space = Some(needs_no_space);
-    }
-
-    /// Like [`take_without_space`](Self::take_without_space), for the contents of session entries.
-    pub fn take_sessions_without_space(&mut self, needs_no_space: fn(&Bytes) -> bool) {
-        self.node.options.session_needs_no_space = Some(needs_no_space);
-    }
-
     /// Returns whether a proposal would be forwarded only after a pending write of the term or vote.
     /// On a stalled disk, that can be long after the proposal's deadline.
     #[must_use]

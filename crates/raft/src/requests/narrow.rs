@@ -7,7 +7,7 @@
 use std::{cmp::Reverse, time::Duration};
 
 use crate::{
-    NodeId, RaftCore, Round,
+    NodeId, Round,
     consensus::{node::Node, replicate::Replication},
     health::liveness,
 };
@@ -17,15 +17,6 @@ pub(super) const TIMEOUT: Duration = Duration::from_millis(2);
 
 /// Between members that are further apart, the fastest reply matters more than the messages.
 const ROUND_TRIP_MAX: Duration = Duration::from_millis(1);
-
-impl RaftCore {
-    /// Lets a leader confirm reads with a quorum of nearby followers, and ask the others only after 2 ms.
-    ///
-    /// The driver must observe [`next_deadline`](Self::next_deadline) to about a millisecond.
-    pub fn narrow_read_rounds(&mut self) {
-        self.node.options.narrows_read_rounds = true;
-    }
-}
 
 /// Chooses the followers of a narrow round.
 #[derive(Clone, Copy, Debug, Default)]

@@ -17,32 +17,12 @@ pub(crate) mod withholding;
 
 use self::{copies::Unblocking, state::WitnessState};
 use crate::{
-    Bytes, Config, CopyReport, Entry, Index, NodeId, Payload, RaftCore, Recovered, Redundancy,
-    RestoreError, Timestamp,
+    CopyReport, Entry, Index, NodeId, Payload, RaftCore, Redundancy,
     consensus::{leader::Leading, node::Node},
     health::reports::Reports,
 };
 
 impl RaftCore {
-    /// Like [`restore`](Self::restore), for a member that was added as a witness. It emits no
-    /// [`Apply`](crate::Apply), needs no snapshots, and rejects proposals and reads.
-    ///
-    /// # Errors
-    ///
-    /// See [`new`](Self::new).
-    pub fn restore_witness(
-        mut config: Config,
-        recovered: Recovered,
-        now: Timestamp,
-    ) -> Result<Self, RestoreError> {
-        let recovered = Recovered { applied: recovered.log_start.index, ..recovered };
-        config.log_keep_bytes = 0;
-        config.log_cache_bytes_max = 0;
-        let mut core = Self::restore(config, recovered, true, now)?;
-        core.node.is_witness = true;
-        Ok(core)
-    }
-
     /// Returns whether this node was started as a witness.
     #[must_use]
     pub fn is_witness(&self) -> bool {
@@ -66,17 +46,7 @@ impl RaftCore {
         redundancy
     }
 
-    /// Makes this node, as the leader, commit a command only once two data nodes have persisted it,
-    /// except those for which `is_exempt` returns `true`. While no second data node is available, it
-    /// rejects such commands with [`NoQuorum`](crate::Rejection::NoQuorum).
-    ///
-    /// Commands that were in flight at a failure can still commit with one copy, in a later term. See
-    /// [`has_required_copies`](Self::has_required_copies).
-    pub fn require_two_copies(&mut self, is_exempt: fn(&Bytes) -> bool) {
-        self.node.options.single_copy_filter = Some(is_exempt);
-    }
-
-    /// Returns `false` if two copies are [required](Self::require_two_copies), and the committed
+    /// Returns `false` if two copies are [required](crate::Options::single_copy_filter), and the committed
     /// entry at `index` is not known to have them. The driver must then withhold the response until
     /// this returns `true`, or report an unknown outcome.
     ///

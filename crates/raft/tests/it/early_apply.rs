@@ -14,7 +14,7 @@ const FLUSHED: Bytes = Bytes::from_static(b"flushed");
 
 const EARLY: Setup = Setup {
     round_trip: millis(1),
-    prepare: |core| core.apply_early(|command| *command == FLUSHED),
+    configure: |options| options.needs_durable_log = Some(|command| *command == FLUSHED),
     ..Setup::THREE
 };
 
@@ -62,7 +62,7 @@ fn a_slow_disk_delays_no_write() {
 fn a_disk_is_awaited_if_it_is_fast_or_the_node_has_not_opted_in() {
     let mut cluster = with_slow_disk(EARLY, N2, millis(8));
     assert_eq!(time_write(&mut cluster, N2, PLAIN), 10);
-    let mut cluster = with_slow_disk(Setup { prepare: |_| {}, ..EARLY }, N2, millis(200));
+    let mut cluster = with_slow_disk(Setup { configure: |_| {}, ..EARLY }, N2, millis(200));
     assert!(200 <= time_write(&mut cluster, N2, PLAIN));
 }
 

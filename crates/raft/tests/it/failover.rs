@@ -20,7 +20,10 @@ fn fails_over(size: u64, seed: u64) -> bool {
     let config = |id: NodeId| Config::new(id, seed * 10 + id.get());
     let mut cluster =
         Cluster::bootstrap(size, config, Jitter(fastrand::Rng::with_seed(seed)), Timestamp(1));
-    cluster.nodes.values_mut().for_each(|node| node.core.allow_fast_failover(true));
+    cluster
+        .nodes
+        .values_mut()
+        .for_each(|node| node.configure(|options| options.allows_fast_failover = true));
     cluster.run_for(Duration::from_secs(3));
     let leader = cluster.leaders().next().expect("a leader is elected");
     cluster.nodes.remove(&leader);

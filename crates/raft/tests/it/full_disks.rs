@@ -13,7 +13,7 @@ use crate::{
 
 const SETUP: Setup = Setup {
     round_trip: millis(20),
-    prepare: |core| core.take_without_space(|command| command == "delete"),
+    configure: |options| options.needs_no_space = Some(|command| command == "delete"),
     ..Setup::THREE
 };
 
@@ -126,7 +126,7 @@ fn a_new_leader_waits_for_the_first_replies_only_if_a_voter_is_full() {
     for (is_full, expected) in [(false, Ok(())), (true, Err(Rejection::NotReady))] {
         let mut cluster = SETUP.start();
         for node in cluster.nodes.values_mut() {
-            node.core.enable_reports(Reporting::OnRequest);
+            node.configure(|options| options.reporting = Some(Reporting::OnRequest));
             node.sync_time = millis(1);
         }
         cluster.run_for(SILENCE);

@@ -148,14 +148,16 @@ impl Node {
         };
         let now = Timestamp(1);
         let mut core = RaftCore::new(config, recovered, now).expect("a pristine node starts");
-        match seed % 4 {
-            0 => core.enable_reports(Reporting::Periodic),
-            1 => core.enable_reports(Reporting::OnRequest),
-            _ => {}
-        }
+        let mut options = core.options();
+        options.reporting = match seed % 4 {
+            0 => Some(Reporting::Periodic),
+            1 => Some(Reporting::OnRequest),
+            _ => None,
+        };
         if seed % 5 < 2 {
-            core.require_two_copies(|_| false);
+            options.single_copy_filter = Some(|_| false);
         }
+        core.set_options(options);
         Self {
             rng,
             now,
@@ -277,7 +279,7 @@ impl Node {
     fn poll(&mut self) {
         let mut effects = Effects::default();
         self.core.poll(self.now, &mut effects);
-        self.poll_reports();
+        self.note_reports(&effects);
         if let Some(write) = effects.write.take() {
             if let Some(meta) = &write.batch.reset_to {
                 self.log.clear();
@@ -343,10 +345,8 @@ impl Node {
         }
     }
 
-    fn poll_reports(&mut self) {
-        self.core.take_disk_probe();
-        let extensions = self.core.take_extensions();
-        let Some((_, extension)) = extensions.first() else { return };
+    fn note_reports(&mut self, effects: &Effects) {
+        let Some((_, extension)) = effects.extensions.first() else { return };
         if let Some(ExtensionItem::Health(report)) = extension.items.first() {
             self.reported = Some((report.incarnation, report.round));
         }

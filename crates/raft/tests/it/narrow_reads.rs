@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kontiki_raft::{Input, RaftCore, ReadId, ReadMode};
+use kontiki_raft::{Input, ReadId, ReadMode};
 
 use crate::{
     timed_cluster::Cluster,
@@ -10,8 +10,11 @@ use crate::{
 };
 
 const ROUND_TRIP: Duration = Duration::from_micros(200);
-const NEARBY: Setup =
-    Setup { round_trip: ROUND_TRIP, prepare: RaftCore::narrow_read_rounds, ..Setup::THREE };
+const NEARBY: Setup = Setup {
+    round_trip: ROUND_TRIP,
+    configure: |options| options.narrows_read_rounds = true,
+    ..Setup::THREE
+};
 
 /// Reads at the leader. Returns the time that it took, and the heartbeats that the read sent at once.
 fn read(cluster: &mut Cluster<WideArea>) -> (Duration, usize) {
@@ -32,7 +35,7 @@ fn only_nearby_followers_are_spared() {
         (Setup { size: 5, ..NEARBY }, 2),
         (Setup { witness: Some(N3), ..NEARBY }, 1),
         (Setup { round_trip: millis(2), ..NEARBY }, 2),
-        (Setup { prepare: |_| {}, ..NEARBY }, 2),
+        (Setup { configure: |_| {}, ..NEARBY }, 2),
     ] {
         let mut cluster = setup.start();
         cluster.run_for(millis(10));

@@ -67,8 +67,9 @@ impl Load {
         };
         let now = Timestamp(1);
         let nodes = [LEADER, FOLLOWER, WITNESS].map(|id| {
-            let restore = if id == WITNESS { RaftCore::restore_witness } else { RaftCore::new };
-            let core = restore(Config::new(id, id.get()), recovered.clone(), now);
+            let mut config = Config::new(id, id.get());
+            config.is_witness = id == WITNESS;
+            let core = RaftCore::new(config, recovered.clone(), now);
             Node::new(core.expect("the state is valid"), Vec::new())
         });
         let link = Link { bytes_per_second, has_priority_lane, free_at: now, paused_until: now };
@@ -201,7 +202,7 @@ fn a_slow_disk_does_not_pace_the_writes() {
 fn a_slow_link_delays_writes_that_need_two_copies_but_fails_none() {
     let mut load = Load::start(10_000, true);
     let leader = load.cluster.nodes.get_mut(&LEADER).expect("running");
-    leader.core.require_two_copies(|_| false);
+    leader.configure(|options| options.single_copy_filter = Some(|_| false));
     for _ in 0..30 {
         load.run_for(SECOND);
         assert_eq!(load.leader().redundancy().single_copy_entries, 0);
@@ -213,7 +214,7 @@ fn a_slow_link_delays_writes_that_need_two_copies_but_fails_none() {
 /// Returns the leader's term after `time`.
 fn term_with_two_copies(load: &mut Load, time: Duration, first_bytes: Option<usize>) -> u64 {
     let leader = load.cluster.nodes.get_mut(&LEADER).expect("running");
-    leader.core.require_two_copies(|_| false);
+    leader.configure(|options| options.single_copy_filter = Some(|_| false));
     let end = load.cluster.now + time;
     for number in 0.. {
         if number == 0 || first_bytes.is_none() {

@@ -12,7 +12,8 @@ const SEEDS: u32 = 2_000;
 
 /// Returns a follower's election delay immediately after a heartbeat.
 fn wait(seed: u32, priority: u8) -> Duration {
-    let config = Config { priority, ..Config::new(NodeId(1), u64::from(seed)) };
+    let mut config = Config::new(NodeId(1), u64::from(seed));
+    config.priority = priority;
     let genesis = Membership::of_voters([1, 2, 3].map(|id| (NodeId(id), "")));
     let recovered = Recovered {
         memberships: vec![(EntryId::ZERO, Arc::new(genesis))],

@@ -96,7 +96,9 @@ fn a_log_that_starts_after_the_state_machine_needs_a_snapshot() {
     let damaged = Some(Index(3)..=Index(3));
     let restore = |has_had_peers| {
         let recovered = Recovered { damaged: damaged.clone(), ..alone.clone() };
-        RaftCore::restore(Config::new(NodeId(1), 7), recovered, has_had_peers, NOW)
+        let mut config = Config::new(NodeId(1), 7);
+        config.has_had_peers = has_had_peers;
+        RaftCore::new(config, recovered, NOW)
     };
     assert_eq!(restore(true).unwrap().status().needs_snapshot, Some(Index(2)));
     assert!(restore(false).is_err());
@@ -200,7 +202,9 @@ fn a_corrupt_voter_that_has_had_peers_waits_for_them() {
     let damaged = Some(Index(4)..=Index(12));
     let recovered =
         Recovered { memberships: vec![bootstrap(1..=1)], damaged: damaged.clone(), ..valid() };
-    let core = RaftCore::restore(Config::new(NodeId(1), 7), recovered, true, NOW).unwrap();
+    let mut config = Config::new(NodeId(1), 7);
+    config.has_had_peers = true;
+    let core = RaftCore::new(config, recovered, NOW).unwrap();
     assert_eq!(core.status().damaged, damaged);
 }
 

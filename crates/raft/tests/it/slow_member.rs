@@ -2,15 +2,18 @@
 
 use std::time::Duration;
 
-use kontiki_raft::{Bytes, Input, NodeId, RaftCore, Slowness};
+use kontiki_raft::{Bytes, Input, NodeId, Options, Slowness};
 
 use crate::{
     timed_cluster::Cluster,
     wide_area::{N1, N2, N3, Setup, WideArea, millis},
 };
 
-const NEARBY: Setup =
-    Setup { round_trip: millis(2), prepare: RaftCore::yield_when_slow, ..Setup::THREE };
+const NEARBY: Setup = Setup {
+    round_trip: millis(2),
+    configure: |options| options.yields_when_slow = true,
+    ..Setup::THREE
+};
 const PREFERS_N1: Setup =
     Setup { tune: |config| config.priority = u8::from(config.id == N1), ..NEARBY };
 
@@ -65,12 +68,12 @@ fn a_leader_with_a_slow_disk_is_replaced_even_if_idle() {
 #[test]
 fn with_a_witness_the_leader_yields_only_if_its_peer_would_bypass_it() {
     let witness = Setup { witness: Some(N3), ..NEARBY };
-    let prepare = |core: &mut RaftCore| {
-        core.yield_when_slow();
-        core.require_two_copies(|_| false);
+    let configure = |options: &mut Options| {
+        options.yields_when_slow = true;
+        options.single_copy_filter = Some(|_| false);
     };
     for (setup, sync_time, changes) in
-        [(witness, 2_000, 1), (witness, 200, 0), (Setup { prepare, ..witness }, 700, 0)]
+        [(witness, 2_000, 1), (witness, 200, 0), (Setup { configure, ..witness }, 700, 0)]
     {
         let mut cluster = setup.start();
         set_sync_time(&mut cluster, N1, millis(sync_time));
@@ -81,7 +84,7 @@ fn with_a_witness_the_leader_yields_only_if_its_peer_would_bypass_it() {
 
 #[test]
 fn a_leader_stays_unless_it_has_opted_in() {
-    let mut cluster = Setup { prepare: |_| {}, ..NEARBY }.start();
+    let mut cluster = Setup { configure: |_| {}, ..NEARBY }.start();
     set_sync_time(&mut cluster, N1, millis(200));
     assert_eq!(run(&mut cluster, 20), 0);
     assert_eq!(slow_members(&cluster, N1), [(N1, Slowness::Disk)]);
@@ -167,14 +170,14 @@ fn a_snapshot_does_not_excuse_a_slow_disk() {
 
 #[test]
 fn a_leader_that_applies_early_yields_only_if_clients_wait_for_its_disk() {
-    let prepare = |core: &mut RaftCore| {
-        core.yield_when_slow();
-        core.apply_early(|_| false);
+    let configure = |options: &mut Options| {
+        options.yields_when_slow = true;
+        options.needs_durable_log = Some(|_| false);
     };
     for (witness, sync_time, changes) in
         [(None, 200, 0), (None, 1_500, 0), (None, 3_000, 1), (Some(N3), 1_500, 1)]
     {
-        let mut cluster = Setup { witness, prepare, ..NEARBY }.start();
+        let mut cluster = Setup { witness, configure, ..NEARBY }.start();
         set_sync_time(&mut cluster, N1, millis(sync_time));
         assert_eq!(run(&mut cluster, 30), changes, "{witness:?}, {sync_time} ms");
     }

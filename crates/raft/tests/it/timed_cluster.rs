@@ -7,8 +7,8 @@ use std::{collections::BTreeMap, ops::RangeInclusive, sync::Arc, time::Duration}
 
 use kontiki_raft::{
     Apply, Body, Config, Effects, Entry, EntryId, Envelope, Index, Input, Membership, NodeId,
-    Outbound, ProposalOutcome, RaftCore, ReadId, ReadOutcome, Recovered, Role, SnapshotEffect,
-    SnapshotMeta, Timestamp,
+    Options, Outbound, ProposalOutcome, RaftCore, ReadId, ReadOutcome, Recovered, Role,
+    SnapshotEffect, SnapshotMeta, Timestamp,
 };
 
 use crate::log_model::Image;
@@ -62,6 +62,12 @@ pub(crate) struct Node {
 }
 
 impl Node {
+    pub(crate) fn configure(&mut self, change: impl FnOnce(&mut Options)) {
+        let mut options = self.core.options();
+        change(&mut options);
+        self.core.set_options(options);
+    }
+
     /// Starts a node from `recovered`, which describes `log`.
     pub(crate) fn recover(
         config: Config,
@@ -239,7 +245,7 @@ impl<N: Network> Cluster<N> {
                 inputs.extend(effects.apply.into_iter().map(|apply| node.apply(apply)));
             }
             node.purged = effects.purge.map_or(node.purged, |upto| upto.index);
-            if node.core.take_disk_probe() {
+            if effects.probes_disk {
                 self.queue.push(now + node.sync_time, id, Input::DiskProbed);
             }
             if !effects.proposals.is_empty() {
@@ -250,7 +256,7 @@ impl<N: Network> Cluster<N> {
                     node.reads.insert(id, (index, now));
                 }
             }
-            for (to, extension) in node.core.take_extensions() {
+            for (to, extension) in effects.extensions {
                 if let Some(at) = self.network.transmit_extension(now, to) {
                     self.queue.push(at, to, Input::Extension { from: id, extension });
                 }

@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use kontiki_raft::{
-    Body, Bytes, Config, Entry, EntryId, Envelope, Input, Member, Membership, NodeId, Proposal,
-    ProposalId, RaftCore, Recovered, Reporting, Timestamp,
+    Body, Bytes, Config, Entry, EntryId, Envelope, Input, Member, Membership, NodeId, Options,
+    Proposal, ProposalId, RaftCore, Recovered, Reporting, Timestamp,
 };
 
 use crate::timed_cluster::{Cluster, Network, Node, voters};
@@ -74,12 +74,19 @@ pub(crate) struct Setup {
     pub(crate) round_trip: Duration,
     pub(crate) witness: Option<NodeId>,
     pub(crate) tune: fn(&mut Config),
+    pub(crate) configure: fn(&mut Options),
     pub(crate) prepare: fn(&mut RaftCore),
 }
 
 impl Setup {
-    pub(crate) const THREE: Self =
-        Self { size: 3, round_trip: millis(50), witness: None, tune: |_| {}, prepare: |_| {} };
+    pub(crate) const THREE: Self = Self {
+        size: 3,
+        round_trip: millis(50),
+        witness: None,
+        tune: |_| {},
+        configure: |_| {},
+        prepare: |_| {},
+    };
 
     /// Starts the cluster on links of 1 Gbit/s, and elects [`N1`].
     pub(crate) fn start(self) -> Cluster<WideArea> {
@@ -96,10 +103,13 @@ impl Setup {
         let nodes = (1..=self.size).map(NodeId).map(|id| {
             let mut config = Config::new(id, id.get());
             (self.tune)(&mut config);
-            let restore =
-                if Some(id) == self.witness { RaftCore::restore_witness } else { RaftCore::new };
-            let mut core = restore(config, recovered.clone(), now).expect("the state is valid");
-            core.enable_reports(Reporting::Periodic);
+            config.is_witness = Some(id) == self.witness;
+            let mut core =
+                RaftCore::new(config, recovered.clone(), now).expect("the state is valid");
+            let mut options = Options::default();
+            options.reporting = Some(Reporting::Periodic);
+            (self.configure)(&mut options);
+            core.set_options(options);
             (self.prepare)(&mut core);
             Node::new(core, Vec::new())
         });

@@ -95,7 +95,10 @@ fn slow_disks_still_hold_the_data_and_let_a_failed_voter_be_removed() {
 #[test]
 fn old_syncs_do_not_count_against_a_disk_that_is_not_probed() {
     let mut cluster = NEARBY.start();
-    cluster.nodes.values_mut().for_each(|node| node.core.enable_reports(Reporting::OnRequest));
+    cluster
+        .nodes
+        .values_mut()
+        .for_each(|node| node.configure(|options| options.reporting = Some(Reporting::OnRequest)));
     cluster.node(N3).sync_time = seconds(3);
     for _ in 0..2 {
         cluster.write_at(N1, Bytes::from_static(b"x"));
@@ -108,7 +111,7 @@ fn old_syncs_do_not_count_against_a_disk_that_is_not_probed() {
 fn corrupt_members_without_periodic_reports_do_not_trade_the_leadership() {
     let mut cluster = NEARBY.start();
     for node in cluster.nodes.values_mut() {
-        node.core.enable_reports(Reporting::OnRequest);
+        node.configure(|options| options.reporting = Some(Reporting::OnRequest));
         node.core.set_state_corrupt(true);
     }
     let term = cluster.node(N1).core.status().term();
@@ -320,10 +323,9 @@ fn a_transfer_avoids_a_broken_state_machine_without_periodic_reports() {
     for set_fault in FAULTS {
         for (broken, recovered) in [(N2, N3), (N3, N2)] {
             let mut cluster = NEARBY.start();
-            cluster
-                .nodes
-                .values_mut()
-                .for_each(|node| node.core.enable_reports(Reporting::OnRequest));
+            cluster.nodes.values_mut().for_each(|node| {
+                node.configure(|options| options.reporting = Some(Reporting::OnRequest));
+            });
             for (id, is_broken) in [(recovered, true), (recovered, false), (broken, true)] {
                 set_fault(&mut cluster.node(id).core, is_broken);
                 cluster.run_for(seconds(10));
@@ -351,7 +353,10 @@ fn a_priority_waits_until_the_state_machine_works() {
         for set_fault in FAULTS {
             let prepare = |core: &mut RaftCore| core.set_state_corrupt(core.status().id == N2);
             let mut cluster = Setup { tune: PREFERS_N2, prepare, ..NEARBY }.start();
-            cluster.nodes.values_mut().for_each(|node| node.core.enable_reports(reporting));
+            cluster
+                .nodes
+                .values_mut()
+                .for_each(|node| node.configure(|options| options.reporting = Some(reporting)));
             cluster.node(N2).core.set_state_corrupt(false);
             set_fault(&mut cluster.node(N2).core, true);
             let term = cluster.node(N1).core.status().term();

@@ -80,8 +80,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         "failover: propose a command again while its leader is alive",
         &[(
             "Requests::on_leader_alive",
-            "self.close(id, Answer::Unknown { at: None }, answers);",
-            "self.on_rejected(id, Rejection::NotLeader { leader: None }, answers);",
+            "self.close(id, Answer::Unknown { at: None });",
+            "self.on_rejected(id, Rejection::NotLeader { leader: None });",
         )],
     ),
 ];

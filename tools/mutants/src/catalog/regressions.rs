@@ -242,7 +242,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         patches: &[(
             "is_removed",
             "!self.leads() && self.core.is_removed()",
-            "!self.leads() && self.core.is_removed() && self.id.get() == 0",
+            "!self.leads() && self.core.is_removed() && self.id().get() == 0",
         )],
     },
     Mutant {

@@ -18,7 +18,7 @@ use kontiki_raft::{
 };
 
 use crate::{
-    AppliedHash, Batch, Command, Fault, LogFailure, LogReader, ReadError, RequestId, SessionBatch,
+    AppliedHash, Batch, Command, Fault, LogFailure, LogReader, ReadError, SessionBatch,
     SessionCommand, SessionStep, SessionTable, StateMachine,
     error::ENTRY_PROCEDURE,
     machine::{
@@ -28,6 +28,7 @@ use crate::{
         snapshots::{Frozen, Reply, Sessions, is_no_space},
         state_lost::StateLost,
     },
+    node_logic::RequestId,
     with_causes,
 };
 

@@ -7,7 +7,7 @@
 use kontiki_raft::{Apply, Index};
 
 use super::ApplyJob;
-use crate::{RequestId, error::ENTRY_PROCEDURE};
+use crate::{error::ENTRY_PROCEDURE, node_logic::RequestId};
 
 /// Bounds the messages and the delay of a node that rebuilds its database from a long log. The
 /// replayed entries stay applied, so that each further start gets closer to a faulty one.

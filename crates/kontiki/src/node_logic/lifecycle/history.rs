@@ -14,11 +14,13 @@
 
 use std::sync::Arc;
 
-use kontiki_raft::{EntryId, Index, MemberRole, Membership, NodeId, Promotion, Status, Term};
+use kontiki_raft::{
+    EntryId, Index, MemberRole, Membership, NodeId, Promotion, RaftCore, Status, Term,
+};
 
 use super::fence::Place;
 use crate::{
-    Fence, Replica,
+    Fence,
     codec::{DecodeError, Reader, put},
 };
 
@@ -68,18 +70,18 @@ pub enum Comparison {
 }
 
 impl Summary {
-    /// Summarizes `replica`. Call it again after each change of the membership, before that change
+    /// Summarizes `core`. Call it again after each change of the membership, before that change
     /// can be committed. The other fields may lag.
     #[must_use]
-    pub fn of(replica: &Replica) -> Self {
-        let status = replica.status();
-        let committed = replica.core().committed_membership(status.commit_index);
+    pub fn of(core: &RaftCore) -> Self {
+        let status = core.status();
+        let committed = core.committed_membership(status.commit_index);
         // A joiner starts with a membership at index 0 that may never be committed.
         let grown = committed.as_ref().filter(|(at, membership)| {
             at.index != Index::ZERO && (membership.is_joint() || 1 < membership.voters().count())
         });
         // A rolled-back voter can still change its membership, for example to record a store ID.
-        let memberships: Vec<_> = replica.core().memberships().collect();
+        let memberships: Vec<_> = core.memberships().collect();
         let alone_since = (memberships.into_iter().rev())
             .take_while(|(_, membership)| membership.is_lone_voter(status.id))
             .last()

@@ -6,10 +6,12 @@
 use std::{sync::Arc, time::Duration};
 
 use kontiki_log::Snapshots;
-use kontiki_raft::{Config, Index, NodeId, Recovered, Reporting, RestoreError, Timestamp};
+use kontiki_raft::{
+    Config, Index, NodeId, Options, RaftCore, Recovered, Reporting, RestoreError, Timestamp,
+};
 
 use crate::{
-    Compaction, DurableLog, LogReader, Replica, StartError, StateMachine,
+    Compaction, DurableLog, LogReader, StartError, StateMachine,
     node_logic::{ApplierParts, Node, NodeSettings, Sessions, Start, recover},
 };
 
@@ -41,7 +43,7 @@ pub struct OpenOptions {
     pub config: Config,
     /// See [`node_settings`].
     pub settings: NodeSettings,
-    /// See [`Replica::restore`].
+    /// See [`Config::has_had_peers`].
     pub has_had_peers: bool,
     /// See [`Builder::require_two_copies`](crate::Builder::require_two_copies).
     pub requires_two_copies: bool,
@@ -49,7 +51,7 @@ pub struct OpenOptions {
     pub yields_when_slow: bool,
     /// See [`Builder::apply_early`](crate::Builder::apply_early).
     pub applies_early: bool,
-    /// See [`RaftCore::narrow_read_rounds`](kontiki_raft::RaftCore::narrow_read_rounds).
+    /// See [`Options::narrows_read_rounds`].
     pub narrows_read_rounds: bool,
     /// When the node sends health reports.
     pub reporting: Reporting,
@@ -101,28 +103,22 @@ impl<S: StateMachine> StoredNode<S> {
             apply_before,
             traces_replay,
         } = options;
+        config.is_witness = is_witness;
+        config.has_had_peers = has_had_peers;
         config.keeps_sessions = sessions.is_some();
         config.awaits_all_founders &= !is_founded_by_seeds(&recovered);
         log_corruption(id, &recovered);
         log_needs_snapshot(id, &recovered);
-        let mut replica = if is_witness {
-            Replica::restore_witness(config, recovered, now)?
-        } else {
-            Replica::restore(config, recovered, has_had_peers, now)?
-        };
-        if requires_two_copies {
-            replica.require_two_copies(S::allows_single_copy);
-        }
-        if yields_when_slow {
-            replica.core_mut().yield_when_slow();
-        }
-        if narrows_read_rounds {
-            replica.core_mut().narrow_read_rounds();
-        }
-        replica.core_mut().enable_reports(reporting);
+        let mut core = RaftCore::new(config, recovered, now)?;
+        let mut options = Options::default();
+        options.single_copy_filter = requires_two_copies.then_some(S::allows_single_copy);
+        options.yields_when_slow = yields_when_slow;
+        options.narrows_read_rounds = narrows_read_rounds;
+        options.reporting = Some(reporting);
+        core.set_options(options);
         let position = start.position.clone();
         let is_in_memory = start.is_in_memory;
-        let mut node = Node::new(replica, start, settings, now);
+        let mut node = Node::new(core, start, settings, now);
         if applies_early && !is_witness {
             let durable_log = DurableLog::new(position.applied.index);
             if is_in_memory || machine.follow_log(durable_log.clone()) {

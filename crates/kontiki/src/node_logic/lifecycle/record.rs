@@ -8,14 +8,16 @@ use std::path::Path;
 
 use kontiki_disk::{Disk, DiskError, SmallFile};
 use kontiki_log::Identity;
-use kontiki_raft::{Index, MemberRole, Membership, NodeId, Recovered, Role, StoreId, Term};
+use kontiki_raft::{
+    Index, MemberRole, Membership, NodeId, RaftCore, Recovered, Role, StoreId, Term,
+};
 
 use super::{
     lineage::{self, Lineage},
     reservation,
 };
 use crate::{
-    Fence, Replica, StartError,
+    Fence, StartError,
     codec::{DecodeError, Reader, put, put_bytes},
 };
 
@@ -162,15 +164,15 @@ impl Record {
     }
 
     /// Derives a pending lineage from the log, if that is possible by now.
-    pub fn observe(&mut self, replica: &Replica) {
+    pub fn observe(&mut self, core: &RaftCore) {
         if !self.lineage.is_pending() {
             return;
         }
-        let status = replica.status();
+        let status = core.status();
         let has_history = status.log_start.index == Index::ZERO && status.damaged.is_none();
         if self.origin == Origin::Cofounder && has_history {
             // Every leader records its peers' store IDs, and all logs agree on committed entries.
-            let memberships = replica.core().memberships();
+            let memberships = core.memberships();
             let committed = memberships.take_while(|(at, _)| at.index <= status.commit_index);
             self.lineage.id = committed.into_iter().find_map(|(_, it)| lineage::of_stores(it));
         } else if status.soft_state.role == Role::Leader {

@@ -11,8 +11,11 @@ use crate::{LogFailure, LogReader, with_causes};
 #[derive(Debug)]
 #[expect(clippy::exhaustive_structs, reason = "only this crate and the simulator use it")]
 pub struct StoredRead {
+    /// The message, without its entries.
     pub envelope: Envelope,
+    /// The entries to read.
     pub range: RangeInclusive<Index>,
+    /// The size limit, which the first entry may exceed.
     pub bytes_max: usize,
     /// The session to report if the read fails.
     pub session: Session,
@@ -22,8 +25,17 @@ pub struct StoredRead {
 #[derive(Debug)]
 #[expect(clippy::exhaustive_enums, reason = "a driver must handle every event")]
 pub enum StoredEvent {
+    /// The message, with its entries.
     Send(Envelope),
-    Unavailable { to: NodeId, session: Session, why: Unavailable },
+    /// The entries could not be read.
+    Unavailable {
+        /// The intended recipient.
+        to: NodeId,
+        /// The replication session from the request.
+        session: Session,
+        /// The cause of the failure.
+        why: Unavailable,
+    },
 }
 
 impl StoredRead {

@@ -9,61 +9,59 @@ use kontiki_raft::{
     SoftState,
 };
 
-use crate::node_logic::{AppliedHash, ApplyJob, LogJob, Reply, StoredRead};
+use crate::node_logic::{Answer, AppliedHash, ApplyJob, LogJob, Reply, RequestId, StoredRead};
 
-use crate::{Answer, Fault, RequestId, SnapshotError, SnapshotTransfer, StateMachine};
+use crate::{Fault, SnapshotError, SnapshotTransfer, StateMachine};
 
 /// An instruction for the driver, which can execute it immediately. Each worker's jobs must keep
 /// their order. Only messages may be dropped. `W` is the reply handle of a request.
 ///
 /// Report job results with [`Node::on_log`], [`on_apply`](Node::on_apply),
 /// [`on_stored`](Node::on_stored) and [`on_snapshot`](Node::on_snapshot), and transfer results with
-/// [`Event::SnapshotSent`](crate::Event::SnapshotSent). No actions follow `Stop`.
+/// [`Input::SnapshotSent`](kontiki_raft::Input::SnapshotSent). No actions follow `Stop`.
 #[must_use = "actions do nothing unless the driver executes them"]
 #[expect(clippy::exhaustive_enums, reason = "a driver must handle every action")]
+#[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum NodeAction<S: StateMachine, W> {
+    /// Send a message.
     Send(Envelope),
+    /// Queue a job for the log.
     Log(LogJob),
+    /// Queue a job for the state machine.
     Apply(ApplyJob<S>),
+    /// Read entries that are no longer cached.
     ReadStored(StoredRead),
+    /// Start a snapshot transfer.
     SendSnapshot(SnapshotTransfer),
-    CancelSnapshot {
-        to: NodeId,
-        session: Session,
-    },
+    /// Cancel a snapshot transfer.
+    CancelSnapshot { to: NodeId, session: Session },
+    /// Let received snapshots up to this index replace older ones.
     SettleSnapshots(Index),
+    /// Delete the snapshots up to this index.
     RemoveSnapshots(Index),
+    /// Verify the snapshot that ends at this index, and then delete the older ones.
     RemoveFallback(Index),
+    /// Send state hashes to the peers.
     TellHashes(Vec<AppliedHash>),
-    /// Report a peer that lacks support with [`Node::on_extension_unsupported`].
+    /// Report a peer that lacks support with [`kontiki_raft::Input::ExtensionUnsupported`].
     SendExtension(NodeId, Extension),
+    /// The membership changed at this entry. Update the peer connections.
     Membership(EntryId, Arc<Membership>),
+    /// The role, term or known leader changed.
     SoftState(SoftState),
-    Respond {
-        id: RequestId,
-        waiter: W,
-        at: EntryId,
-        reply: Reply<S::Response>,
-    },
-    Answer {
-        id: RequestId,
-        waiter: W,
-        answer: Answer,
-    },
+    /// See [`kontiki_raft::Effects::second_leader`].
+    SecondLeader(NodeId),
+    /// Complete a proposal with the state machine's response.
+    Respond { id: RequestId, waiter: W, at: EntryId, reply: Reply<S::Response> },
+    /// Complete a request without such a response.
+    Answer { id: RequestId, waiter: W, answer: Answer },
     /// The membership change is committed, but promotion timed out. The leader continues it.
-    Unfinished {
-        id: RequestId,
-        waiter: W,
-        at: EntryId,
-    },
-    SnapshotMade {
-        waiter: W,
-        result: Result<SnapshotMeta, SnapshotError>,
-    },
-    Health {
-        waiter: W,
-        health: Health,
-    },
+    Unfinished { id: RequestId, waiter: W, at: EntryId },
+    /// Complete a request for a snapshot.
+    SnapshotMade { waiter: W, result: Result<SnapshotMeta, SnapshotError> },
+    /// Complete a survey.
+    Health { waiter: W, health: Health },
+    /// Stop the node.
     Stop(Fault),
 }
 

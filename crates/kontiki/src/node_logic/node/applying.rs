@@ -2,14 +2,16 @@
 
 use super::{Node, NodeAction};
 
-use kontiki_raft::{Apply, Index, SnapshotMeta, Timestamp};
+use std::sync::Arc;
+
+use kontiki_raft::{Apply, EntryId, Index, Input, Membership, RaftCore, SnapshotMeta, Timestamp};
 
 use crate::node_logic::{
-    ApplyEvent, ApplyJob, LogJob,
+    Answer, ApplyEvent, ApplyJob, LogJob, RequestId,
     apply::{early::EarlyApply, limit::ApplyLimit, replay::TracedReplay, stall::ApplyStall},
 };
 
-use crate::{Answer, DurableLog, Event, Fault, Replica, RequestId, StateMachine};
+use crate::{DurableLog, Fault, StateMachine};
 
 /// What the node knows about its state machine.
 #[derive(Debug)]
@@ -27,6 +29,8 @@ pub(super) struct Applying {
     is_state_lost: bool,
     /// Until this index is applied, the state may be older than it was before the restart.
     replay_until: Option<Index>,
+    /// Whether the state machine has yet to receive the membership at its applied index.
+    lacks_membership: bool,
     /// The last applied index that the state machine has made durable.
     machine_durable: Index,
     /// The state machine will never need the entries up to this index again.
@@ -34,7 +38,7 @@ pub(super) struct Applying {
 }
 
 impl Applying {
-    pub(super) fn new(replica: &Replica, applied_index: Index, is_in_memory: bool) -> Self {
+    pub(super) fn new(core: &RaftCore, applied_index: Index, is_in_memory: bool) -> Self {
         Self {
             early: None,
             applied_index,
@@ -42,8 +46,9 @@ impl Applying {
             apply_limit: None,
             traced_replay: None,
             is_state_lost: false,
-            replay_until: Some(replica.status().last.index)
-                .filter(|last| applied_index < *last && !replica.is_witness()),
+            replay_until: Some(core.status().last.index)
+                .filter(|last| applied_index < *last && !core.is_witness()),
+            lacks_membership: !core.is_witness(),
             machine_durable: if is_in_memory { Index::ZERO } else { applied_index },
             abandoned: Index::ZERO,
         }
@@ -61,14 +66,16 @@ impl Applying {
 impl<S: StateMachine, W> Node<S, W> {
     /// Applies entries before they are durable here, and reports through `log` when they are.
     pub(crate) fn apply_early(&mut self, log: DurableLog) {
-        self.replica.core_mut().apply_early(S::needs_durable_log);
+        let mut options = self.core.options();
+        options.needs_durable_log = Some(S::needs_durable_log);
+        self.core.set_options(options);
         self.applying.early = Some(EarlyApply::new(log));
     }
 
     /// Applies only the entries below `index`. Call it before the first poll. See
     /// [`Builder::apply_before`](crate::Builder::apply_before).
     pub(crate) fn apply_before(&mut self, index: Index) {
-        if self.replica.is_witness() {
+        if self.core.is_witness() {
             return;
         }
         self.applying.apply_limit = Some(ApplyLimit::new(index, self.applying.applied_index));
@@ -138,7 +145,7 @@ impl<S: StateMachine, W> Node<S, W> {
             ApplyEvent::Durable(durable) => {
                 self.note_applied(now, self.applying.applied_index, durable);
             }
-            ApplyEvent::Hashed(hash) => self.on_hashes(self.replica.id(), vec![hash]),
+            ApplyEvent::Hashed(hash) => self.on_hashes(self.id(), vec![hash]),
             ApplyEvent::SessionMaintenance(due) => self.callers.session_maintenance().set(due),
             ApplyEvent::SnapshotSize(bytes) => self.scheduler.on_size(bytes),
             ApplyEvent::NotFrozen(error) => self.on_snapshot(now, Err(error)),
@@ -162,7 +169,7 @@ impl<S: StateMachine, W> Node<S, W> {
 
     /// Waits for a peer's copy of the state. Only a leader sends one, so the peer must be a voter.
     fn on_state_lost(&mut self, fault: Fault) {
-        let id = self.replica.id();
+        let id = self.id();
         let has_source = self.status().membership.data_voters().any(|voter| voter != id);
         if !has_source || !self.settings.can_save {
             return self.fail(fault);
@@ -188,7 +195,7 @@ impl<S: StateMachine, W> Node<S, W> {
         // Entries that were truncated since the restart had never been applied.
         self.applying
             .replay_until
-            .take_if(|until| (*until).min(self.replica.status().last.index) <= upto);
+            .take_if(|until| (*until).min(self.core.status().last.index) <= upto);
         if std::mem::replace(&mut self.applying.machine_durable, durable) < durable {
             self.on_flushed();
         }
@@ -196,7 +203,7 @@ impl<S: StateMachine, W> Node<S, W> {
         self.settle_snapshots();
     }
 
-    /// Reports the applied and durable indexes to the replica. Entries that a snapshot covers count
+    /// Reports the applied and durable indexes to the core. Entries that a snapshot covers count
     /// as durable, and so do abandoned ones.
     pub(super) fn report_applied(&mut self, now: Timestamp) {
         let durable = self
@@ -204,7 +211,14 @@ impl<S: StateMachine, W> Node<S, W> {
             .machine_durable
             .max(self.scheduler.durable_index())
             .max(self.applying.abandoned);
-        self.handle(now, Event::Applied { upto: self.applying.applied_index, durable });
+        let upto = self.applying.applied_index;
+        assert!(
+            upto <= self.dispatched_index,
+            "applied index {upto} exceeds the dispatched index {}",
+            self.dispatched_index
+        );
+        self.requests.on_applied(upto);
+        self.handle(now, Input::Applied { upto, durable });
     }
 
     pub(super) fn report_stall(&mut self, now: Timestamp) {
@@ -215,13 +229,13 @@ impl<S: StateMachine, W> Node<S, W> {
             .is_some_and(|limit| limit.observe(self.applying.applied_index))
         {
             // The node cannot serve, so its peers must not count it as healthy.
-            return self.replica.core_mut().set_state_stalled(true);
+            return self.core.set_state_stalled(true);
         }
         // A full disk has its own report, and a restart may be the way to free space.
-        let has_work = self.applying.applied_index < self.replica.dispatched_index()
+        let has_work = self.applying.applied_index < self.dispatched_index
             && !self.purging.is_disk_full()
             && !self.applying.is_state_lost
-            && !self.replica.is_witness();
+            && !self.core.is_witness();
         let was_stalled = self.applying.apply_stall.is_stalled();
         let is_stalled =
             self.applying.apply_stall.observe(now, self.applying.applied_index, has_work);
@@ -231,16 +245,16 @@ impl<S: StateMachine, W> Node<S, W> {
             && !self.scheduler.has_unsettled()
             && let Some(replay) = &self.applying.traced_replay
         {
-            replay.report_suspects(self.applying.applied_index, self.replica.dispatched_index());
+            replay.report_suspects(self.applying.applied_index, self.dispatched_index);
         }
-        self.replica.core_mut().set_state_stalled(is_stalled);
+        self.core.set_state_stalled(is_stalled);
     }
 
     /// Lets the state machine store what the log now covers.
     pub(super) fn follow_log(&mut self) {
         let Some(early) = &mut self.applying.early else { return };
-        early.publish(self.replica.core());
-        if early.take_due_snapshot(self.replica.core()) {
+        early.publish(&self.core);
+        if early.take_due_snapshot(&self.core) {
             self.actions.push(NodeAction::Apply(ApplyJob::Freeze));
             let is_stopping = self.is_stopping();
             self.core_mut().pause_early_apply(is_stopping);
@@ -263,20 +277,29 @@ impl<S: StateMachine, W> Node<S, W> {
         }
     }
 
-    /// Passes on the membership at the applied index, once the log provides it.
+    /// The latest committed membership that was dispatched to the state machine, if known.
+    pub(crate) fn committed_membership(&self) -> Option<(EntryId, Arc<Membership>)> {
+        self.core.committed_membership(self.dispatched_index)
+    }
+
+    /// Passes on the membership at the applied index, once the log provides it. A corrupt or purged
+    /// log may not provide it at startup.
     pub(super) fn dispatch_recovered_membership(&mut self) {
-        if let Some((at, membership)) = self.replica.take_membership()
-            && self.apply_limit().is_none_or(|limit| at.index < limit)
+        if self.applying.lacks_membership
+            && let Some((at, membership)) = self.committed_membership()
         {
-            self.actions.push(NodeAction::Apply(ApplyJob::Membership(at, membership)));
+            self.applying.lacks_membership = false;
+            if self.apply_limit().is_none_or(|limit| at.index < limit) {
+                self.actions.push(NodeAction::Apply(ApplyJob::Membership(at, membership)));
+            }
         }
     }
 
     /// Returns the first step of taking a snapshot, which must contain only durable entries.
     pub(super) fn order_freeze(&mut self) -> NodeAction<S, W> {
-        let core = self.replica.core_mut();
+        let core = &mut self.core;
         if self.applying.early.as_mut().is_some_and(|early| early.defer_snapshot(core)) {
-            NodeAction::Log(LogJob::Expedite(self.replica.dispatched_index()))
+            NodeAction::Log(LogJob::Expedite(self.dispatched_index))
         } else {
             NodeAction::Apply(ApplyJob::Freeze)
         }

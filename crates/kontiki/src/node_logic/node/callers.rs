@@ -1,23 +1,23 @@
-//! Accepts requests, and gives each caller one outcome.
+//! Remembers the callers, and gives each of them one outcome.
 
-use super::{Node, NodeAction};
 use std::{sync::Arc, time::Duration};
 
-use kontiki_raft::{Bytes, ChangeSet, EntryId, ReadMode, Rejection, Role, Term, Timestamp};
+use kontiki_raft::{EntryId, Rejection, Role, Timestamp};
 
-use crate::node_logic::{
-    ApplyJob, LogJob, ReadFn, Reply, WatchFn,
-    requests::{
-        Submission,
-        promotions::{Promoted, Promotions},
-        sequence_map::SequenceMap,
-        session_maintenance::SessionMaintenance,
-        surveys::Surveys,
-    },
-};
-
+use super::{Node, NodeAction};
 use crate::{
-    Answer, Event, ReadError, RequestId, StateMachine, node_logic::requests::unclaimed::Unclaimed,
+    ReadError, StateMachine,
+    node_logic::{
+        Answer, ApplyJob, ReadFn, Reply, RequestId, WatchFn,
+        requests::{
+            Submission,
+            promotions::{Promoted, Promotions},
+            sequence_map::SequenceMap,
+            session_maintenance::SessionMaintenance,
+            surveys::Surveys,
+            unclaimed::Unclaimed,
+        },
+    },
 };
 
 /// A survey ends after this time even with a longer election timeout, because its callers time out.
@@ -33,14 +33,14 @@ pub(super) struct Callers<S: StateMachine, W> {
     /// Responses that wait for a required second copy of their entries.
     withheld: Vec<(RequestId, EntryId, Reply<S::Response>)>,
     surveys: Surveys<W>,
-    promotions: Promotions,
+    pub(super) promotions: Promotions,
     session_maintenance: SessionMaintenance,
     /// Counts the reads queued for the state machine. Each holds a clone.
     queued_reads: Arc<()>,
 }
 
 /// The recipient of a request's outcome.
-enum Waiter<S, W> {
+pub(super) enum Waiter<S, W> {
     Driver(W),
     Read(ReadFn<S>),
     SessionMaintenance,
@@ -58,6 +58,15 @@ impl<S: StateMachine, W> Callers<S, W> {
             session_maintenance: SessionMaintenance::default(),
             queued_reads: Arc::new(()),
         }
+    }
+
+    /// Assigns the next request ID to `waiter`.
+    #[inline]
+    pub(super) fn register(&mut self, waiter: Waiter<S, W>) -> RequestId {
+        let id = RequestId(self.next_request);
+        self.next_request += 1;
+        self.waiters.insert(id, waiter);
+        id
     }
 
     pub(super) fn waiter(&self, id: RequestId) -> Option<&W> {
@@ -96,83 +105,10 @@ impl<S: StateMachine, W> Node<S, W> {
         self.callers.waiters.len()
     }
 
-    /// Submits a request. `event` receives the assigned request ID and deadline.
-    #[doc(alias = "submit")]
-    pub fn ask(
-        &mut self,
-        now: Timestamp,
-        waiter: W,
-        event: impl FnOnce(RequestId, Timestamp) -> Event,
-    ) -> RequestId {
-        self.enter(now, Waiter::Driver(waiter), event)
-    }
-
-    /// Submits a command that this node may only append as the leader of `term`.
-    pub fn propose_in_term(
-        &mut self,
-        now: Timestamp,
-        waiter: W,
-        command: Bytes,
-        term: Term,
-    ) -> RequestId {
-        let deadline = now + self.settings.request_timeout;
-        let term = Some(term);
-        self.propose(waiter, |id| Submission { id, command, is_session: false, term, deadline })
-    }
-
-    /// Submits a command. `submission` receives the assigned request ID.
-    #[inline]
-    pub(crate) fn propose(
-        &mut self,
-        waiter: W,
-        submission: impl FnOnce(RequestId) -> Submission,
-    ) -> RequestId {
-        let id = self.register(Waiter::Driver(waiter));
-        self.is_poll_due = true;
-        self.replica.propose(submission(id));
-        id
-    }
-
     /// Runs `watch` on the local state after each change, until it returns `true`.
     pub fn watch(&mut self, watch: WatchFn<S>) {
         self.is_poll_due = true;
         self.actions.push(NodeAction::Apply(ApplyJob::Watch(watch)));
-    }
-
-    /// Submits a membership change that completes once the new members are promoted and the members
-    /// they replace are removed.
-    pub fn change_and_wait(
-        &mut self,
-        now: Timestamp,
-        waiter: W,
-        change: ChangeSet,
-        timeout: Duration,
-    ) -> RequestId {
-        let deadline = now + timeout;
-        let awaited = change.clone();
-        let id = self.ask(now, waiter, |id, _| Event::ChangeMembership { id, change, deadline });
-        self.callers.promotions.open(id, &awaited, deadline);
-        id
-    }
-
-    /// Submits a linearizable read.
-    pub fn read(&mut self, now: Timestamp, mode: ReadMode, serve: ReadFn<S>) {
-        self.enter(now, Waiter::Read(serve), |id, deadline| Event::Read { id, mode, deadline });
-    }
-
-    /// Submits a read of the local state, which may be stale.
-    pub fn read_stale(&mut self, now: Timestamp, serve: ReadFn<S>) {
-        self.is_poll_due = true;
-        match self.status().needs_snapshot {
-            _ if self.replica.is_witness() => self.read(now, ReadMode::ReadIndex, serve),
-            // Only a leader knows how much of the log to replay.
-            None if self.is_replaying() && self.scheduler.is_in_memory() => {
-                self.read(now, ReadMode::ReadIndex, serve);
-            }
-            None => self.submit_read(serve),
-            // The state machine is incomplete until a snapshot is installed.
-            Some(_) => serve(Err(ReadError::Rejected(Rejection::NoState))),
-        }
     }
 
     /// Requests new health reports from all members.
@@ -181,27 +117,8 @@ impl<S: StateMachine, W> Node<S, W> {
         self.callers.surveys.open(
             waiter,
             request,
-            now + self.replica.election_timeout().min(SURVEY_TIME_MAX),
+            now + self.core.config().election_timeout.min(SURVEY_TIME_MAX),
         );
-    }
-
-    fn enter(
-        &mut self,
-        now: Timestamp,
-        waiter: Waiter<S, W>,
-        event: impl FnOnce(RequestId, Timestamp) -> Event,
-    ) -> RequestId {
-        let id = self.register(waiter);
-        self.handle(now, event(id, now + self.settings.request_timeout));
-        id
-    }
-
-    #[inline]
-    fn register(&mut self, waiter: Waiter<S, W>) -> RequestId {
-        let id = RequestId(self.callers.next_request);
-        self.callers.next_request += 1;
-        self.callers.waiters.insert(id, waiter);
-        id
     }
 
     pub(super) fn maintain_sessions(&mut self, now: Timestamp) {
@@ -209,9 +126,9 @@ impl<S: StateMachine, W> Node<S, W> {
             return;
         }
         for command in self.callers.session_maintenance.take() {
-            let id = self.register(Waiter::SessionMaintenance);
+            let id = self.callers.register(Waiter::SessionMaintenance);
             let deadline = now + self.settings.request_timeout;
-            self.replica.handle(now, Event::Propose { id, command, is_session: true, deadline });
+            self.open_proposal(Submission { id, command, is_session: true, term: None, deadline });
         }
     }
 
@@ -239,27 +156,29 @@ impl<S: StateMachine, W> Node<S, W> {
     }
 
     pub(super) fn expire_unclaimed(&mut self, now: Timestamp) {
-        if !self.replica.has_forwarded() {
+        if !self.requests.has_forwarded() {
             self.callers.unclaimed.clear();
         }
         self.callers.unclaimed.expire(now);
     }
 
-    /// Sends the core's health reports and disk probes, and completes the surveys that are due.
-    pub(super) fn exchange_reports(&mut self, now: Timestamp) {
-        let core = self.replica.core_mut();
-        let extensions = core.take_extensions().into_iter();
-        self.actions.extend(extensions.map(|(to, it)| NodeAction::SendExtension(to, it)));
-        self.actions.extend(core.take_disk_probe().then_some(NodeAction::Log(LogJob::Probe)));
-        let completed = self.callers.surveys.take_completed(now, core).into_iter();
-        self.actions
-            .extend(completed.map(|(waiter, health)| NodeAction::Health { waiter, health }));
+    pub(super) fn complete_surveys(&mut self, now: Timestamp) {
+        for (waiter, health) in self.callers.surveys.take_completed(now, &self.core) {
+            self.actions.push(NodeAction::Health { waiter, health });
+        }
+    }
+
+    /// Delivers the outcomes that do not come from the state machine.
+    pub(super) fn deliver_answers(&mut self) {
+        while let Some((id, answer)) = self.requests.take_answer() {
+            self.answer(id, answer);
+        }
     }
 
     /// Delivers the state machine's response, unless the request has already timed out.
     #[inline]
     fn respond(&mut self, id: RequestId, at: EntryId, reply: Reply<S::Response>) {
-        if !self.replica.try_release(id) {
+        if !self.requests.try_release(id, |index| self.core.has_required_copies(index, None)) {
             return self.callers.withheld.push((id, at, reply));
         }
         match self.callers.waiters.remove(id) {
@@ -313,7 +232,7 @@ impl<S: StateMachine, W> Node<S, W> {
         if self.callers.promotions.is_empty() {
             return;
         }
-        let newest = self.replica.committed_membership();
+        let newest = self.committed_membership();
         for (id, promoted) in self.callers.promotions.settle(now, newest.as_ref()) {
             let Some(Waiter::Driver(waiter)) = self.callers.waiters.remove(id) else { continue };
             self.actions.push(match promoted {
@@ -327,7 +246,7 @@ impl<S: StateMachine, W> Node<S, W> {
     }
 
     /// Queues a read for the state machine, or rejects it if the queue is full.
-    fn submit_read(&mut self, serve: ReadFn<S>) {
+    pub(super) fn submit_read(&mut self, serve: ReadFn<S>) {
         let waiting = Arc::strong_count(&self.callers.queued_reads) - 1;
         if self.settings.reads_max <= waiting {
             return serve(Err(ReadError::Rejected(Rejection::Busy)));

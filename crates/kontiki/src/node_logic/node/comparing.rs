@@ -34,7 +34,7 @@ impl<S: StateMachine, W> Node<S, W> {
 
     /// Handles state hashes from a member.
     pub fn on_hashes(&mut self, from: NodeId, hashes: Vec<AppliedHash>) {
-        if !self.replica.is_witness() {
+        if !self.core.is_witness() {
             self.comparing.comparison.hear(from, hashes);
         }
     }
@@ -42,15 +42,15 @@ impl<S: StateMachine, W> Node<S, W> {
     /// Runs the state hash comparison if it is due.
     pub(super) fn maybe_compare(&mut self, now: Timestamp) {
         // A quiescent node has no timer. It hashes its final state, and compares on each report.
-        let is_due = match self.replica.is_quiescent() {
+        let is_due = match self.core.is_quiescent() {
             true => self.comparing.comparison.rest_at(self.applying.applied_index()),
             false => self.comparing.compare_at <= now,
         };
-        if !is_due || self.replica.is_witness() {
+        if !is_due || self.core.is_witness() {
             return;
         }
         self.comparing.compare_at = now + COMPARE_INTERVAL;
-        let membership = self.replica.status().membership;
+        let membership = self.core.status().membership;
         for finding in self.comparing.comparison.turn(self.applying.applied_index(), membership) {
             match finding {
                 Finding::Hash => self.actions.push(NodeAction::Apply(ApplyJob::Hash)),

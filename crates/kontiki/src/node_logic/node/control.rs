@@ -14,18 +14,15 @@ impl<'a> Control<'a> {
 
     /// Saves messages and memory, for a node that is one of many on its host.
     pub(crate) fn share_host(self) {
-        self.0.skip_redundant_heartbeats();
-        self.0.evict_eagerly();
+        let mut options = self.0.options();
+        options.skips_heartbeats = true;
+        options.evicts_eagerly = true;
+        self.0.set_options(options);
     }
 
     /// Reports the exit at once, instead of at the next poll. See [`Input::PeerExited`].
     pub(crate) fn note_peer_exited(self, now: Timestamp, id: NodeId) {
         self.0.step(now, Input::PeerExited { id });
-    }
-
-    /// See [`RaftCore::take_second_leader`].
-    pub(crate) fn take_second_leader(self) -> Option<NodeId> {
-        self.0.take_second_leader()
     }
 
     /// See [`RaftCore::quiesce`].
@@ -73,8 +70,10 @@ impl<'a> Control<'a> {
         self.0.request_snapshot();
     }
 
-    /// See [`RaftCore::allow_fast_failover`].
+    /// See [`Options::allows_fast_failover`](kontiki_raft::Options::allows_fast_failover).
     pub(crate) fn allow_fast_failover(self, is_allowed: bool) {
-        self.0.allow_fast_failover(is_allowed);
+        let mut options = self.0.options();
+        options.allows_fast_failover = is_allowed;
+        self.0.set_options(options);
     }
 }

@@ -1,4 +1,5 @@
-//! A complete node without I/O: a [`Replica`] and the coordination of its workers.
+//! A complete node without I/O: the [`RaftCore`], its pending requests, and the coordination of its
+//! workers.
 //!
 //! ```text
 //!   requests ──►┌──────┐──► jobs for the log, the state machine and the log reader
@@ -10,37 +11,45 @@
 //! action's result back to the node.
 //!
 //! This file routes the inputs and orders the steps of a poll. Each other file has one concern, and
-//! the state that belongs to it.
+//! the state that belongs to it. A request passes through `admission`, `submitting`, `effects`,
+//! `outcomes`, `applying` and `callers`.
 
 mod action;
+mod admission;
 mod applying;
 mod callers;
 mod comparing;
 mod control;
+mod effects;
+mod outcomes;
 mod purging;
 mod snapshots;
 mod stopping;
 mod stored_reads;
+mod submitting;
 
 use std::{collections::BTreeSet, fmt, time::Duration};
 
 use kontiki_raft::{
-    Contradiction, Extension, Input, NodeId, RaftCore, SoftState, Status, Timestamp,
+    Body, Contradiction, Effects, Index, Input, NodeId, RaftCore, SoftState, Status, Timestamp,
 };
 
 pub use self::action::NodeAction;
 pub(crate) use self::control::Control;
 use self::{
-    applying::Applying, callers::Callers, comparing::Comparing, purging::Purging,
-    stopping::Stopping, stored_reads::StoredReads,
+    applying::Applying, callers::Callers, comparing::Comparing, effects::Deferred,
+    purging::Purging, stopping::Stopping, stored_reads::StoredReads, submitting::Submitting,
 };
-use crate::node_logic::{
-    Allowance, LogEvent, LogJob, Start, StoredRead,
-    lifecycle::space::{self},
-    observation::{Observation, Observer, report_poll},
-    snapshots::scheduler::SnapshotScheduler,
+use crate::{
+    Fault, StateMachine,
+    node_logic::{
+        Allowance, LogEvent, Start,
+        lifecycle::space,
+        observation::{Observation, Observer, report_poll},
+        requests::Requests,
+        snapshots::scheduler::SnapshotScheduler,
+    },
 };
-use crate::{Action, Event, Fault, Replica, StateMachine};
 
 /// The timeouts and limits of a [`Node`].
 #[derive(Clone, Copy, Debug)]
@@ -60,9 +69,11 @@ pub struct NodeSettings {
 
 /// A complete node without I/O. It turns requests and job results into actions.
 pub struct Node<S: StateMachine, W> {
-    replica: Replica,
+    core: RaftCore,
     settings: NodeSettings,
     callers: Callers<S, W>,
+    requests: Requests,
+    submitting: Submitting,
     applying: Applying,
     purging: Purging,
     stored_reads: StoredReads,
@@ -71,51 +82,62 @@ pub struct Node<S: StateMachine, W> {
     scheduler: SnapshotScheduler<W>,
     /// The members whose states are right, while this node's is known to be wrong.
     outvoted_by: Option<BTreeSet<NodeId>>,
+    /// The memory left for proposals, if the node shares a budget with others.
+    allowance: Option<Allowance>,
+    /// The peers whose exit the core learns at the next poll, after their last messages.
+    exited: Vec<NodeId>,
+    /// The role, term and leader at the last poll.
     soft_state: SoftState,
-    /// The replica has received input since the last poll.
+    /// The last index that was dispatched to the state machine.
+    dispatched_index: Index,
+    /// The node has received input since the last poll.
     is_poll_due: bool,
     /// The actions that the next poll returns.
     actions: Vec<NodeAction<S, W>>,
-    /// A reusable buffer, which is empty between polls.
-    replica_actions: Vec<Action>,
+    /// A reusable buffer.
+    effects: Effects,
+    deferred: Deferred,
     /// Set only by the simulator.
     pub(crate) observer: Option<Observer>,
 }
 
 impl<S: StateMachine, W> Node<S, W> {
-    /// Creates a node from a replica and the recovered position of its state machine.
-    pub fn new(mut replica: Replica, start: Start, settings: NodeSettings, now: Timestamp) -> Self {
-        replica.keep_responses();
-        replica.withholds_responses = true;
-        replica.take_without_space(S::needs_no_space);
-        replica.core_mut().take_sessions_without_space(|content| {
-            space::session_needs_no_space(content, S::needs_no_space)
-        });
-        replica.identify_commands(S::is_unique);
+    /// Creates a node from its core and the recovered position of its state machine.
+    pub fn new(mut core: RaftCore, start: Start, settings: NodeSettings, now: Timestamp) -> Self {
+        let mut options = core.options();
+        options.allows_fast_failover = true;
+        options.needs_no_space = Some(S::needs_no_space);
+        options.session_needs_no_space =
+            Some(|content| space::session_needs_no_space(content, S::needs_no_space));
+        core.set_options(options);
+        let Status { id, soft_state, applied_index: dispatched_index, .. } = core.status();
+        let retained_bytes_max = core.config().uncommitted_bytes_max;
         let Start { position, is_in_memory, newest } = start;
         let applied_index = position.applied.index;
         let after_bytes = is_in_memory.then_some(settings.snapshot_after_bytes);
+        let can_save = settings.can_save && !core.is_witness();
         let mut node = Self {
             settings,
             callers: Callers::new(),
-            applying: Applying::new(&replica, applied_index, is_in_memory),
+            requests: Requests::new(retained_bytes_max, dispatched_index, S::is_unique),
+            submitting: Submitting::default(),
+            applying: Applying::new(&core, applied_index, is_in_memory),
             purging: Purging::new(is_in_memory),
-            outvoted_by: None,
             stored_reads: StoredReads::default(),
-            comparing: Comparing::new(replica.id()),
+            comparing: Comparing::new(id),
             stopping: Stopping::default(),
-            scheduler: SnapshotScheduler::new(
-                settings.can_save && !replica.is_witness(),
-                after_bytes,
-                newest,
-                applied_index,
-            ),
-            soft_state: replica.status().soft_state,
+            scheduler: SnapshotScheduler::new(can_save, after_bytes, newest, applied_index),
+            outvoted_by: None,
+            allowance: None,
+            exited: Vec::new(),
+            soft_state,
+            dispatched_index,
             is_poll_due: true,
             actions: Vec::new(),
-            replica_actions: Vec::new(),
+            effects: Effects::default(),
+            deferred: Deferred::default(),
             observer: None,
-            replica,
+            core,
         };
         node.report_applied(now);
         node
@@ -123,12 +145,20 @@ impl<S: StateMachine, W> Node<S, W> {
 
     /// Returns the node's current status.
     pub fn status(&self) -> Status<'_> {
-        self.replica.status()
+        self.core.status()
     }
 
-    /// Returns the replica, which holds the protocol and request state.
-    pub fn replica(&self) -> &Replica {
-        &self.replica
+    pub(crate) fn core(&self) -> &RaftCore {
+        &self.core
+    }
+
+    fn id(&self) -> NodeId {
+        self.core.config().id
+    }
+
+    /// Whether this node was the leader at the last poll.
+    fn leads(&self) -> bool {
+        self.soft_state.leader == Some(self.id())
     }
 
     pub(crate) fn soft_state(&self) -> SoftState {
@@ -139,7 +169,9 @@ impl<S: StateMachine, W> Node<S, W> {
     pub fn next_deadline(&self) -> Option<Timestamp> {
         let due = self.is_poll_due.then_some(Timestamp(0));
         due.into_iter()
-            .chain(self.replica.next_deadline())
+            .chain(self.core.next_deadline())
+            .chain(self.requests.next_deadline())
+            .chain(self.submitting.retry_at().filter(|_| self.soft_state.leader.is_some()))
             .chain(self.callers.next_deadline())
             .chain(self.scheduler.retry_at())
             .chain(self.stopping.deadline())
@@ -163,60 +195,67 @@ impl<S: StateMachine, W> Node<S, W> {
     /// Returns the core for a change that the next poll must see.
     fn core_mut(&mut self) -> &mut RaftCore {
         self.is_poll_due = true;
-        self.replica.core_mut()
+        &mut self.core
     }
 
     /// Limits the memory that further proposals may take.
     pub(crate) fn set_allowance(&mut self, allowance: Allowance) {
-        self.replica.allowance = Some(allowance);
+        self.allowance = Some(allowance);
+    }
+
+    /// The size of the commands and entries in memory.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.core.memory_bytes() + self.requests.memory_bytes()
     }
 
     /// Frees the log cache and unused buffer capacity.
     pub(crate) fn release_memory(&mut self) {
         self.actions.shrink_to_fit();
-        self.replica_actions.shrink_to_fit();
         self.callers.shrink_to_fit();
-        self.replica.release_memory();
+        self.core.release_memory();
+        self.requests.release_retained();
+        self.requests.shrink_to_fit();
+        self.effects = Effects::default();
+        self.deferred = Deferred::default();
     }
 
-    /// Handles an event from a peer, the transport or an operator.
-    pub fn handle(&mut self, now: Timestamp, mut event: Event) {
+    /// Handles an input from a peer, the transport or an operator.
+    ///
+    /// # Panics
+    ///
+    /// Panics on a proposal, a read or a membership change. They need a waiter, and have their own
+    /// methods.
+    pub fn handle(&mut self, now: Timestamp, mut input: Input) {
         self.is_poll_due = true;
-        if let Event::SnapshotReceived { from, meta } = &event
-            && self.outvoted_by.as_ref().is_some_and(|majority| !majority.contains(from))
-        {
-            return self.discard_snapshot(meta);
-        }
-        if let Event::StorageSpace { is_full } = &mut event {
-            *is_full = self.note_disk_space(*is_full);
+        match &mut input {
+            Input::Message { message, .. } => {
+                let term = self.soft_state.term;
+                if matches!(message.body, Body::AppendEntries(_)) && message.term == term {
+                    self.requests.on_leader_alive(term);
+                }
+            }
+            Input::Persisted(_) => self.submitting.on_persisted(),
+            Input::StorageSpace { is_full } => *is_full = self.note_disk_space(*is_full),
+            Input::SnapshotReceived { from, meta } => {
+                if self.outvoted_by.as_ref().is_some_and(|majority| !majority.contains(from)) {
+                    return self.discard_snapshot(meta);
+                }
+                self.scheduler.on_received(meta);
+                self.check_received_snapshot(meta);
+            }
+            Input::SnapshotSent { to, sent: Some(last), .. } => {
+                self.scheduler.on_delivered(now, *to, last.index);
+            }
+            Input::PeerExited { id } => return self.exited.push(*id),
+            Input::Propose(_) | Input::Read { .. } | Input::ChangeMembership { .. } => {
+                panic!("a request needs a waiter: {input:?}")
+            }
+            _ => {}
         }
         if let Some(observer) = &mut self.observer {
-            observer(&Observation::Input(&event));
+            observer(&Observation::Input(&input));
         }
-        if let Event::SnapshotReceived { meta, .. } = &event {
-            self.scheduler.on_received(meta);
-            self.check_received_snapshot(meta);
-        }
-        if let Event::SnapshotSent { to, sent: Some(last), .. } = event {
-            self.scheduler.on_delivered(now, to, last.index);
-        }
-        self.replica.handle(now, event);
-    }
-
-    /// Handles evidence that a peer's process has exited.
-    pub fn on_peer_exited(&mut self, id: NodeId) {
-        self.is_poll_due = true;
-        self.replica.on_peer_exited(id);
-    }
-
-    /// Handles a peer's extension.
-    pub fn on_extension(&mut self, now: Timestamp, from: NodeId, extension: Extension) {
-        self.core_mut().step(now, Input::Extension { from, extension });
-    }
-
-    /// Handles a peer to which the transport cannot send extensions.
-    pub fn on_extension_unsupported(&mut self, now: Timestamp, id: NodeId) {
-        self.core_mut().step(now, Input::ExtensionUnsupported { id });
+        self.core.step(now, input);
     }
 
     /// Handles the result of a log job.
@@ -226,21 +265,21 @@ impl<S: StateMachine, W> Node<S, W> {
         }
         match event {
             LogEvent::Persisted { ticket, .. } => {
-                self.handle(now, Event::Persisted(ticket));
+                self.handle(now, Input::Persisted(ticket));
                 self.settle_snapshots();
             }
             LogEvent::Failed { ticket, error } => {
                 if let Some(ticket) = ticket {
-                    self.handle(now, Event::WriteFailed(ticket));
+                    self.handle(now, Input::WriteFailed(ticket));
                 }
                 // Drop the messages that were queued before the failure (pitfall D4).
                 self.actions.retain(|action| !matches!(action, NodeAction::Send(_)));
                 self.fail(Fault::Log(error.into()));
             }
-            LogEvent::Purged { upto } => self.handle(now, Event::Purged { upto }),
-            LogEvent::Space { is_full } => self.handle(now, Event::StorageSpace { is_full }),
+            LogEvent::Purged { upto } => self.handle(now, Input::Purged { upto }),
+            LogEvent::Space { is_full } => self.handle(now, Input::StorageSpace { is_full }),
             LogEvent::Pressure(pressure) => self.on_pressure(now, pressure),
-            LogEvent::Probed => self.core_mut().step(now, Input::DiskProbed),
+            LogEvent::Probed => self.handle(now, Input::DiskProbed),
         }
     }
 
@@ -257,11 +296,10 @@ impl<S: StateMachine, W> Node<S, W> {
         actions: &mut Vec<NodeAction<S, W>>,
     ) {
         self.is_poll_due = false;
-        if self.replica.next_deadline().is_some_and(|deadline| deadline <= now) {
-            self.replica.handle(now, Event::Timeout);
+        if self.core.next_deadline().is_some_and(|deadline| deadline <= now) {
+            self.core.step(now, Input::Timeout);
         }
-        if let Some(Contradiction { leader, committed, theirs, .. }) = self.replica.contradiction()
-        {
+        if let Some(Contradiction { leader, committed, theirs, .. }) = self.core.contradiction() {
             // The state has diverged from the cluster's, so no response may be based on it.
             self.actions.clear();
             self.fail(Fault::Contradicted { leader, committed, theirs });
@@ -269,20 +307,19 @@ impl<S: StateMachine, W> Node<S, W> {
         }
         self.maintain_sessions(now);
         self.maybe_release_log(now);
-        let mut pending = std::mem::take(&mut self.replica_actions);
-        let is_canceled = |id| self.callers.waiter(id).is_some_and(is_canceled);
-        self.replica.poll_with(now, &is_canceled, &mut pending);
-        for action in pending.drain(..) {
-            self.take(now, action);
+        for id in self.exited.drain(..) {
+            self.core.step(now, Input::PeerExited { id });
         }
-        self.replica_actions = pending;
+        self.submit_and_poll(now, is_canceled);
+        self.report_rejected_reads(now);
+        self.deliver_answers();
         self.report_stall(now);
         self.follow_log();
         self.release_withheld();
-        self.exchange_reports(now);
+        self.send_extensions();
+        self.complete_surveys(now);
         self.dispatch_recovered_membership();
-        let lost = self.replica.take_lost().map(LogJob::Lost);
-        self.actions.extend(lost.map(NodeAction::Log));
+        self.record_lost();
         self.scheduler.maybe_retry(now);
         self.take_orders(now);
         self.maybe_remove_snapshots(now);
@@ -291,45 +328,20 @@ impl<S: StateMachine, W> Node<S, W> {
         self.maybe_compare(now);
         self.maybe_stop(now);
         if let Some(observer) = &mut self.observer {
-            report_poll(observer, &self.replica.status(), &self.actions);
+            report_poll(observer, &self.core.status(), &self.actions);
         }
         if actions.is_empty() {
             std::mem::swap(actions, &mut self.actions);
         }
         actions.append(&mut self.actions);
     }
-
-    /// Translates an action of the replica into one for the driver.
-    fn take(&mut self, now: Timestamp, action: Action) {
-        self.actions.push(match action {
-            Action::Send(envelope) => NodeAction::Send(envelope),
-            Action::SendStored { envelope, range, bytes_max, session } => {
-                return self.read_stored(now, StoredRead { envelope, range, bytes_max, session });
-            }
-            Action::Write(write) => NodeAction::Log(LogJob::Write(write)),
-            Action::Purge { upto } => NodeAction::Log(LogJob::Purge(upto)),
-            Action::Apply { what, waiters } => return self.dispatch(what, waiters),
-            Action::SendSnapshot { to, session, at_least } => {
-                return self.send_snapshot(now, to, session, at_least);
-            }
-            Action::CancelSnapshot { to, session } => {
-                if self.scheduler.cancel(to, session) {
-                    return;
-                }
-                NodeAction::CancelSnapshot { to, session }
-            }
-            Action::Membership(at, membership) => NodeAction::Membership(at, membership),
-            Action::Answer { id, answer } => return self.answer(id, answer),
-            Action::SoftState(soft_state) => {
-                self.soft_state = soft_state;
-                NodeAction::SoftState(soft_state)
-            }
-        });
-    }
 }
 
 impl<S: StateMachine, W> fmt::Debug for Node<S, W> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Node").field("replica", &self.replica).finish_non_exhaustive()
+        f.debug_struct("Node")
+            .field("core", &self.core)
+            .field("requests", &self.requests)
+            .finish_non_exhaustive()
     }
 }

@@ -3,7 +3,7 @@
 use super::{Node, NodeAction};
 use std::sync::Arc;
 
-use kontiki_raft::{Index, Status, Timestamp};
+use kontiki_raft::{Index, Input, Status, Timestamp};
 
 use crate::node_logic::{
     SpacePressure,
@@ -13,7 +13,7 @@ use crate::node_logic::{
     },
 };
 
-use crate::{Event, StateMachine};
+use crate::StateMachine;
 
 /// What decides when the log is purged and snapshots are removed.
 #[derive(Debug)]
@@ -62,7 +62,7 @@ impl<S: StateMachine, W> Node<S, W> {
         if self.purging.is_disk_full
             && let Some(upto) = self.purging.retention.release_log(now, &self.storage(now))
         {
-            self.replica.core_mut().request_purge(upto);
+            self.core.request_purge(upto);
         }
     }
 
@@ -77,12 +77,12 @@ impl<S: StateMachine, W> Node<S, W> {
         Storage {
             log_start: log_start.index,
             log_durable: durable_index,
-            unneeded: self.replica.core().unneeded_index(),
+            unneeded: self.core.unneeded_index(),
             applied: self.applying.applied_index(),
             flushed: self.applying.durable_index(),
             snapshot: self.scheduler.durable_index(),
-            is_witness: self.replica.is_witness(),
-            is_state_corrupt: self.replica.core().is_state_corrupt(),
+            is_witness: self.core.is_witness(),
+            is_state_corrupt: self.core.is_state_corrupt(),
             is_disk_full: self.purging.is_disk_full,
             needs_snapshot_space: is_storage_full || self.scheduler.is_newest_in_the_way(),
             has_snapshot_overflowed: self.scheduler.lacks_space_for(self.applying.applied_index()),
@@ -107,7 +107,7 @@ impl<S: StateMachine, W> Node<S, W> {
     pub(super) fn report_space(&mut self, now: Timestamp) {
         let is_full = self.purging.is_disk_full;
         if self.status().is_storage_full != (is_full || self.scheduler.is_log_full()) {
-            self.handle(now, Event::StorageSpace { is_full });
+            self.handle(now, Input::StorageSpace { is_full });
         }
     }
 

@@ -3,11 +3,11 @@
 use super::{Node, NodeAction};
 use std::{collections::BTreeSet, io};
 
-use kontiki_raft::{Index, NodeId, Session, SnapshotMeta, Timestamp};
+use kontiki_raft::{Index, Input, NodeId, Session, SnapshotMeta, Timestamp};
 
 use crate::node_logic::snapshots::scheduler::SnapshotOrder;
 
-use crate::{Event, SnapshotTransfer, StateMachine};
+use crate::{SnapshotTransfer, StateMachine};
 
 impl<S: StateMachine, W> Node<S, W> {
     /// Requests a snapshot of the current state.
@@ -42,6 +42,13 @@ impl<S: StateMachine, W> Node<S, W> {
         self.scheduler.send(to, session, at_least);
     }
 
+    pub(super) fn cancel_snapshot(&mut self, to: NodeId, session: Session) {
+        // The driver knows only the transfers that the scheduler has started.
+        if !self.scheduler.cancel(to, session) {
+            self.actions.push(NodeAction::CancelSnapshot { to, session });
+        }
+    }
+
     /// While a `majority` is set, this node confirms no reads and sends no snapshots. It accepts only
     /// the snapshots of those members.
     pub(crate) fn set_outvoted_by(&mut self, majority: Option<BTreeSet<NodeId>>) {
@@ -70,7 +77,7 @@ impl<S: StateMachine, W> Node<S, W> {
     pub(crate) fn on_snapshot_missing(&mut self, now: Timestamp, transfer: &SnapshotTransfer) {
         let SnapshotTransfer { to, session, last, .. } = *transfer;
         self.scheduler.forget(last.index);
-        self.handle(now, Event::SnapshotSent { to, session, sent: None });
+        self.handle(now, Input::SnapshotSent { to, session, sent: None });
     }
 
     /// Handles the result of writing a snapshot.
@@ -99,7 +106,7 @@ impl<S: StateMachine, W> Node<S, W> {
                     NodeAction::SendSnapshot(SnapshotTransfer { to, session, term, last })
                 }
                 SnapshotOrder::NotSent { to, session } => {
-                    self.handle(now, Event::SnapshotSent { to, session, sent: None });
+                    self.handle(now, Input::SnapshotSent { to, session, sent: None });
                     continue;
                 }
                 SnapshotOrder::Answer { reply: waiter, result } => {

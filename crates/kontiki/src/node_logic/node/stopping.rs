@@ -2,9 +2,9 @@
 
 use super::{Node, NodeAction};
 
-use kontiki_raft::{Role, Timestamp};
+use kontiki_raft::{Input, Role, Timestamp};
 
-use crate::{Event, Fault, StateMachine};
+use crate::{Fault, StateMachine};
 
 #[derive(Debug, Default)]
 pub(super) struct Stopping {
@@ -36,12 +36,12 @@ impl<S: StateMachine, W> Node<S, W> {
             return;
         }
         self.core_mut().pause_early_apply(true);
-        let others = self.status().membership.data_voters().any(|id| id != self.replica.id());
+        let others = self.status().membership.data_voters().any(|id| id != self.id());
         let must_transfer = others && self.soft_state.role == Role::Leader;
         if must_transfer {
-            self.handle(now, Event::TransferLeadership { to: None });
+            self.handle(now, Input::TransferLeadership { to: None });
         }
-        let must_wait = must_transfer || self.replica.core().is_apply_ahead();
+        let must_wait = must_transfer || self.core.is_apply_ahead();
         self.stopping.stop_at =
             Some(if must_wait { now + self.settings.transfer_timeout } else { now });
     }
@@ -55,10 +55,9 @@ impl<S: StateMachine, W> Node<S, W> {
     /// Completes a graceful shutdown once another node is the leader or the deadline has passed.
     /// Stepping down is not enough, because the successor may need this node's vote.
     pub(super) fn maybe_stop(&mut self, now: Timestamp) {
-        let is_transferred =
-            self.soft_state.leader.is_some_and(|leader| leader != self.replica.id());
+        let is_transferred = self.soft_state.leader.is_some_and(|leader| leader != self.id());
         // The state machine can store its final state only once the log has all of it.
-        let is_done = is_transferred && !self.replica.core().is_apply_ahead();
+        let is_done = is_transferred && !self.core.is_apply_ahead();
         if self.stopping.stop_at.is_some_and(|at| at <= now || is_done) {
             self.stopping.fault.get_or_insert(Fault::Shutdown);
         }

@@ -2,13 +2,13 @@
 
 use super::{Node, NodeAction};
 
-use kontiki_raft::{NodeId, Timestamp, Unavailable};
+use kontiki_raft::{Input, NodeId, Session, Timestamp, Unavailable};
 
 use crate::node_logic::{
     StoredEvent, StoredRead, lifecycle::retention::PurgeUrgency, log::stored_read::ReadFailures,
 };
 
-use crate::{Event, StateMachine};
+use crate::StateMachine;
 
 /// The maximum number of concurrent reads of uncached entries. Each follower needs only a few.
 /// Reads beyond the limit are retried later.
@@ -17,18 +17,25 @@ const STORED_READS_MAX: usize = 64;
 #[derive(Debug, Default)]
 pub(super) struct StoredReads {
     in_flight: usize,
+    /// The reads of this poll that exceed the limit.
+    rejected: Vec<(NodeId, Session)>,
     failures: ReadFailures,
 }
 
 impl<S: StateMachine, W> Node<S, W> {
-    pub(super) fn read_stored(&mut self, now: Timestamp, read: StoredRead) {
+    pub(super) fn read_stored(&mut self, read: StoredRead) {
         if self.stored_reads.in_flight == STORED_READS_MAX {
-            let StoredRead { envelope, session, .. } = read;
-            let why = Unavailable::Retry;
-            return self.handle(now, Event::EntriesUnavailable { to: envelope.to, session, why });
+            return self.stored_reads.rejected.push((read.envelope.to, read.session));
         }
         self.stored_reads.in_flight += 1;
         self.actions.push(NodeAction::ReadStored(read));
+    }
+
+    /// Makes the core retry the reads that exceeded the limit.
+    pub(super) fn report_rejected_reads(&mut self, now: Timestamp) {
+        for (to, session) in std::mem::take(&mut self.stored_reads.rejected) {
+            self.handle(now, Input::EntriesUnavailable { to, session, why: Unavailable::Retry });
+        }
     }
 
     /// Handles the result of a stored read.
@@ -44,7 +51,7 @@ impl<S: StateMachine, W> Node<S, W> {
                 }
             }
             StoredEvent::Unavailable { to, session, why } => {
-                self.handle(now, Event::EntriesUnavailable { to, session, why });
+                self.handle(now, Input::EntriesUnavailable { to, session, why });
                 self.maybe_skip_unreadable(now, to, why);
             }
         }
@@ -53,7 +60,7 @@ impl<S: StateMachine, W> Node<S, W> {
     /// Purges the log if a follower needs entries that stay unreadable, so that it gets a snapshot.
     fn maybe_skip_unreadable(&mut self, now: Timestamp, follower: NodeId, why: Unavailable) {
         let is_unreadable =
-            self.stored_reads.failures.on_failure(&self.replica.status(), follower, why);
+            self.stored_reads.failures.on_failure(&self.core.status(), follower, why);
         // Without snapshots, the purge would only destroy the entries that are still readable.
         if is_unreadable && self.settings.can_save {
             let upto = self.applying.applied_index();

@@ -19,12 +19,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kontiki_raft::{Bytes, Entry, EntryId, Index, Payload, Rejection, Term};
 
-use super::{Answers, Operation, Request, Requests, Stage};
-use crate::{Answer, RequestId};
+use super::{Answer, Operation, Request, RequestId, Requests, Stage};
 
 /// The proposals that may have been forwarded to a leader.
 #[derive(Debug, Default)]
-pub(in crate::node_logic) struct Forwarded {
+pub(super) struct Forwarded {
     /// Those without a reply, keyed by command checksum to match them to entries.
     unanswered: BTreeSet<(u32, RequestId)>,
     /// For each of these checksums, the last entry that had it and no known owner.
@@ -39,7 +38,7 @@ pub(in crate::node_logic) struct Forwarded {
     dispatched_term: Term,
     retained_bytes: usize,
     retained_bytes_max: usize,
-    pub(in crate::node_logic) is_unique: Option<fn(&Bytes) -> bool>,
+    is_unique: Option<fn(&Bytes) -> bool>,
 }
 
 /// One attempt to forward a proposal.
@@ -51,8 +50,12 @@ pub(super) struct Sent {
 }
 
 impl Forwarded {
-    pub(super) fn new(retained_bytes_max: usize, dispatched: Index) -> Self {
-        Self { dispatched, retained_bytes_max, ..Self::default() }
+    pub(super) fn new(
+        retained_bytes_max: usize,
+        dispatched: Index,
+        is_unique: fn(&Bytes) -> bool,
+    ) -> Self {
+        Self { dispatched, retained_bytes_max, is_unique: Some(is_unique), ..Self::default() }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -127,37 +130,37 @@ impl Requests {
     }
 
     /// Handles a request whose entry `at` can never commit. A forwarded proposal is retried.
-    pub(super) fn on_superseded(&mut self, id: RequestId, at: EntryId, answers: &mut Answers) {
+    pub(super) fn on_superseded(&mut self, id: RequestId, at: EntryId) {
         let Some(request) = self.open.get_mut(id) else { return };
         let (Operation::Proposal { command, .. }, Some(retained)) =
             (&mut request.what, request.retained.take())
         else {
-            return self.close(id, Answer::Superseded { at }, answers);
+            return self.close(id, Answer::Superseded { at });
         };
         self.forwarded.retained_bytes -= retained.len();
         self.command_bytes += retained.len();
         self.appended.remove((at.index, at.term));
         (*command, request.stage) = (retained, Stage::Submitted(None));
-        self.on_rejected(id, Rejection::NotLeader { leader: None }, answers);
+        self.on_rejected(id, Rejection::NotLeader { leader: None });
     }
 
     /// Handles a request that was forwarded in `term`, and for which no reply will be reported.
-    pub(crate) fn on_unanswered(&mut self, id: RequestId, term: Term, answers: &mut Answers) {
+    pub(crate) fn on_unanswered(&mut self, id: RequestId, term: Term) {
         match self.open.get(id) {
             Some(request) if request.unanswered().is_some() => {
                 self.forwarded.in_doubt.insert(id, term);
             }
             // Its command has identified it.
             Some(Request { stage: Stage::Applying(_) | Stage::Unconfirmed(_), .. }) => {}
-            _ => self.close(id, Answer::Unknown { at: None }, answers),
+            _ => self.close(id, Answer::Unknown { at: None }),
         }
     }
 
     /// Fails the proposals that are in doubt although their leader is alive. A message was lost, and
     /// no later term will decide them.
-    pub(crate) fn on_leader_alive(&mut self, term: Term, answers: &mut Answers) {
+    pub(crate) fn on_leader_alive(&mut self, term: Term) {
         for id in self.in_doubt(|sent_in| sent_in == term) {
-            self.close(id, Answer::Unknown { at: None }, answers);
+            self.close(id, Answer::Unknown { at: None });
         }
     }
 
@@ -168,7 +171,7 @@ impl Requests {
 
     /// Decides the requests of earlier terms, after an entry of `term` was dispatched. Returns whether
     /// it is the first such entry.
-    pub(crate) fn resolve_before(&mut self, term: Term, answers: &mut Answers) -> bool {
+    pub(crate) fn resolve_before(&mut self, term: Term) -> bool {
         if term <= self.forwarded.dispatched_term {
             return false;
         }
@@ -176,9 +179,9 @@ impl Requests {
         for id in self.in_doubt(|sent_in| sent_in < term) {
             let sent = self.open.get(id).and_then(Request::unanswered).map(|(_, sent)| sent);
             if sent.is_some_and(|sent| !self.forwarded.may_be_applied(sent)) {
-                self.on_rejected(id, Rejection::NotLeader { leader: None }, answers);
+                self.on_rejected(id, Rejection::NotLeader { leader: None });
             } else {
-                self.close(id, Answer::Unknown { at: None }, answers);
+                self.close(id, Answer::Unknown { at: None });
             }
         }
         // Terms never decrease along the log, so these entries cannot commit, whichever node appended
@@ -186,7 +189,7 @@ impl Requests {
         let later = (self.forwarded.dispatched.next(), Term(0))..=(Index(u64::MAX), Term(u64::MAX));
         let lost = self.appended.range(later).filter(|((_, appended_in), _)| *appended_in < term);
         for ((index, term), id) in lost.map(|(at, id)| (at, *id)).collect::<Vec<_>>() {
-            self.on_superseded(id, EntryId { index, term }, answers);
+            self.on_superseded(id, EntryId { index, term });
         }
         true
     }
@@ -217,7 +220,7 @@ impl Requests {
             }
             if let Some(id) = self.owner_of(entry) {
                 // `settle` has found no other request for this entry, so this completes none.
-                self.place(id, Stage::Applying(entry.id), entry.id, &mut Vec::new());
+                self.place(id, Stage::Applying(entry.id), entry.id);
                 waiters.push((index, id));
             } else {
                 self.forwarded.matches.insert(entry.checksum, index);

@@ -13,13 +13,14 @@
 //! ```
 //!
 //! A follower may apply an entry before the leader's reply matches it to a request. The request
-//! then moves from submitted to *overtaken*, and the driver supplies the cached response.
+//! then moves from submitted to *overtaken*, and the node supplies the cached response.
 //! If the leader fails, [`forwarded`] decides the outcome.
 //!
 //! A membership change follows the same states. It completes when its own entry, or the entry that
 //! leaves the joint membership, is about to be applied.
 
 pub(super) mod allowance;
+pub(super) mod answer;
 mod forwarded;
 pub(super) mod promotions;
 mod runs;
@@ -28,7 +29,10 @@ pub(super) mod session_maintenance;
 pub(super) mod surveys;
 pub(crate) mod unclaimed;
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeSet, VecDeque},
+    sync::Arc,
+};
 
 use kontiki_raft::{
     Bytes, ChangeSet, Entry, EntryId, Index, Membership, Payload, ReadMode, Rejection, Term,
@@ -37,13 +41,11 @@ use kontiki_raft::{
 
 pub(crate) use self::runs::Submission;
 use self::{
+    answer::{Answer, RequestId},
     forwarded::{Forwarded, Sent},
     runs::Runs,
+    sequence_map::SequenceMap,
 };
-use crate::{Answer, RequestId, node_logic::requests::sequence_map::SequenceMap};
-
-/// Responses to deliver, in order.
-pub(crate) type Answers = Vec<(RequestId, Answer)>;
 
 /// All pending requests.
 #[derive(Debug, Default)]
@@ -55,7 +57,7 @@ pub(crate) struct Requests {
     deadlines: SequenceMap<(Timestamp, RequestId), ()>,
     /// Rejected requests that await a retry.
     waiting: BTreeSet<RequestId>,
-    pub(super) forwarded: Forwarded,
+    forwarded: Forwarded,
     /// Appended but unapplied proposals, keyed by entry ID.
     appended: SequenceMap<(Index, Term), RequestId>,
     /// Membership changes whose first step is committed, keyed by its index.
@@ -66,9 +68,8 @@ pub(crate) struct Requests {
     command_bytes: usize,
     /// Number of pending reads.
     read_count: usize,
-    /// See [`Replica::keep_responses`](crate::Replica::keep_responses). If unset, a proposal is no
-    /// longer tracked once its entry is dispatched to the state machine.
-    pub(crate) keeps_responses: bool,
+    /// The outcomes that the next poll delivers, in order.
+    answers: VecDeque<(RequestId, Answer)>,
 }
 
 #[derive(Debug)]
@@ -117,7 +118,7 @@ enum Stage {
     Waiting(Rejection),
     /// Appended with this entry ID.
     Appended(EntryId),
-    /// Dispatched to the state machine, whose response the driver delivers.
+    /// Dispatched to the state machine, whose response is pending.
     Applying(EntryId),
     /// Dispatched to the state machine, but the response must wait for a required second copy.
     Unconfirmed(EntryId),
@@ -130,9 +131,17 @@ enum Stage {
 }
 
 impl Requests {
-    /// `retained_bytes_max` limits the appended commands that are kept for a retry.
-    pub(crate) fn new(retained_bytes_max: usize, dispatched: Index) -> Self {
-        Self { forwarded: Forwarded::new(retained_bytes_max, dispatched), ..Self::default() }
+    /// `retained_bytes_max` limits the appended commands that are kept for a retry. `is_unique` is
+    /// [`StateMachine::is_unique`](crate::StateMachine::is_unique).
+    pub(crate) fn new(
+        retained_bytes_max: usize,
+        dispatched: Index,
+        is_unique: fn(&Bytes) -> bool,
+    ) -> Self {
+        Self {
+            forwarded: Forwarded::new(retained_bytes_max, dispatched, is_unique),
+            ..Self::default()
+        }
     }
 
     /// Total size of the commands that the requests hold.
@@ -145,6 +154,7 @@ impl Requests {
         self.open.shrink_to_fit();
         self.deadlines.shrink_to_fit();
         self.appended.shrink_to_fit();
+        self.answers.shrink_to_fit();
     }
 
     /// Total size of the commands that are not appended yet.
@@ -194,14 +204,10 @@ impl Requests {
     }
 
     /// Rejects the waiting requests whose callers have given up, so that they are not resubmitted.
-    pub(crate) fn drop_canceled(
-        &mut self,
-        is_canceled: &dyn Fn(RequestId) -> bool,
-        answers: &mut Answers,
-    ) {
+    pub(crate) fn drop_canceled(&mut self, is_canceled: &dyn Fn(RequestId) -> bool) {
         let canceled: Vec<_> = self.waiting.iter().copied().filter(|&id| is_canceled(id)).collect();
         for id in canceled {
-            self.give_up(id, Rejection::NoQuorum, answers);
+            self.give_up(id, Rejection::NoQuorum);
         }
     }
 
@@ -244,7 +250,7 @@ impl Requests {
     }
 
     fn submitted(&mut self, id: RequestId, what: &Operation, here: bool) -> Stage {
-        let checksum = if here || !self.keeps_responses { None } else { what.checksum() };
+        let checksum = if here { None } else { what.checksum() };
         Stage::Submitted(checksum.map(|checksum| self.forwarded.insert(id, checksum)))
     }
 
@@ -260,16 +266,16 @@ impl Requests {
 
     /// Records that the proposal was appended at `at`, which is not applied locally yet.
     #[inline]
-    pub(crate) fn on_appended(&mut self, id: RequestId, at: EntryId, answers: &mut Answers) {
+    pub(crate) fn on_appended(&mut self, id: RequestId, at: EntryId) {
         if let Some(bytes) = self.runs.on_appended(id, at) {
             self.command_bytes -= bytes;
             return;
         }
         self.retain(id);
-        self.place(id, Stage::Appended(at), at, answers);
+        self.place(id, Stage::Appended(at), at);
     }
 
-    fn place(&mut self, id: RequestId, stage: Stage, at: EntryId, answers: &mut Answers) {
+    fn place(&mut self, id: RequestId, stage: Stage, at: EntryId) {
         let Some(request) = self.leave_submitted(id) else { return };
         request.stage = stage;
         let bytes = request.what.byte_len();
@@ -282,30 +288,24 @@ impl Requests {
         self.command_bytes -= bytes;
         if let Some(other) = self.appended.insert((at.index, at.term), id) {
             // The leader reported the same entry for two proposals, so the outcome is unknown.
-            self.close(other, Answer::Unknown { at: None }, answers);
+            self.close(other, Answer::Unknown { at: None });
             self.appended.insert((at.index, at.term), id);
         }
     }
 
     /// Handles a request whose entry was dispatched before it was matched. The outcome of a
-    /// membership change is known. That of a proposal is known only if the driver cached the
+    /// membership change is known. That of a proposal is known only if the node has cached the
     /// response.
-    pub(crate) fn on_overtaken(
-        &mut self,
-        id: RequestId,
-        at: EntryId,
-        applied: Index,
-        answers: &mut Answers,
-    ) {
+    pub(crate) fn on_overtaken(&mut self, id: RequestId, at: EntryId, applied: Index) {
         match self.open.get(id).map(|request| &request.what) {
             Some(Operation::Change(_)) => {
-                self.place(id, Stage::Appended(at), at, answers);
+                self.place(id, Stage::Appended(at), at);
                 self.begin_change(id, at);
             }
-            Some(_) if self.keeps_responses && applied < at.index => {
-                self.place(id, Stage::Overtaken(at), at, answers);
+            Some(_) if applied < at.index => {
+                self.place(id, Stage::Overtaken(at), at);
             }
-            _ => self.close(id, Answer::Unknown { at: Some(at) }, answers),
+            _ => self.close(id, Answer::Unknown { at: Some(at) }),
         }
     }
 
@@ -318,12 +318,7 @@ impl Requests {
     }
 
     /// Completes the changes that end with the membership committed at `at`.
-    pub(crate) fn on_membership(
-        &mut self,
-        at: EntryId,
-        membership: &Arc<Membership>,
-        answers: &mut Answers,
-    ) {
+    pub(crate) fn on_membership(&mut self, at: EntryId, membership: &Arc<Membership>) {
         if membership.is_joint() {
             return;
         }
@@ -332,12 +327,12 @@ impl Requests {
         {
             self.changing.pop_first();
             let membership = Arc::clone(membership);
-            self.close(id, Answer::MembershipChanged { at, membership }, answers);
+            self.close(id, Answer::MembershipChanged { at, membership });
         }
     }
 
     /// Handles a definite rejection, and queues the request if it is retryable.
-    pub(crate) fn on_rejected(&mut self, id: RequestId, why: Rejection, answers: &mut Answers) {
+    pub(crate) fn on_rejected(&mut self, id: RequestId, why: Rejection) {
         let Some(request) = self.leave_submitted(id) else { return };
         match why {
             Rejection::NotLeader { .. }
@@ -355,15 +350,25 @@ impl Requests {
             | Rejection::InvalidChange(_)
             | Rejection::NoSpace
             | Rejection::NoSessions
-            | Rejection::Stopped => self.close(id, Answer::Rejected(why), answers),
+            | Rejection::Stopped => self.close(id, Answer::Rejected(why)),
         }
     }
 
     /// Completes the request with `answer`.
-    pub(crate) fn close(&mut self, id: RequestId, answer: Answer, answers: &mut Answers) {
+    pub(crate) fn close(&mut self, id: RequestId, answer: Answer) {
         if self.remove(id).is_some() {
-            answers.push((id, answer));
+            self.answers.push_back((id, answer));
         }
+    }
+
+    /// Rejects a request that was never opened.
+    pub(crate) fn reject(&mut self, id: RequestId, why: Rejection) {
+        self.answers.push_back((id, Answer::Rejected(why)));
+    }
+
+    /// Returns the oldest outcome that has not been delivered.
+    pub(crate) fn take_answer(&mut self) -> Option<(RequestId, Answer)> {
+        self.answers.pop_front()
     }
 
     /// Delays the read until `index` is applied.
@@ -374,13 +379,13 @@ impl Requests {
     }
 
     /// Completes the reads and overtaken proposals that waited for `applied`.
-    pub(crate) fn on_applied(&mut self, applied: Index, answers: &mut Answers) {
+    pub(crate) fn on_applied(&mut self, applied: Index) {
         self.runs.remove_upto(applied);
         while let Some(&(index, id)) = self.ready.first()
             && index <= applied
         {
             self.ready.pop_first();
-            self.close(id, Answer::ReadReady { index }, answers);
+            self.close(id, Answer::ReadReady { index });
         }
         while let Some(((index, term), &id)) = self.appended.first()
             && index <= applied
@@ -388,7 +393,7 @@ impl Requests {
             self.appended.remove((index, term));
             let request = self.remove(id);
             if let Some(Request { stage: Stage::Overtaken(_), .. }) = request {
-                answers.push((id, Answer::Unknown { at: Some(EntryId { index, term }) }));
+                self.answers.push_back((id, Answer::Unknown { at: Some(EntryId { index, term }) }));
             }
         }
     }
@@ -399,7 +404,6 @@ impl Requests {
         &mut self,
         (first, last): (Index, Index),
         term_at: impl Fn(Index) -> Option<Term>,
-        answers: &mut Answers,
     ) -> Vec<(Index, RequestId)> {
         let places = (first, Term(0))..=(last, Term(u64::MAX));
         let placed: Vec<_> = self.appended.range(places).map(|(at, id)| (at, *id)).collect();
@@ -407,7 +411,7 @@ impl Requests {
         for ((index, term), id) in placed {
             let at = EntryId { index, term };
             if term_at(index) != Some(term) {
-                self.on_superseded(id, at, answers);
+                self.on_superseded(id, at);
                 continue;
             }
             match self.open.get_mut(id) {
@@ -416,9 +420,6 @@ impl Requests {
                     waiters.push((index, id));
                     request.stage = Stage::Applying(at);
                     self.forwarded.release(request.retained.take());
-                    if !self.keeps_responses {
-                        self.remove(id);
-                    }
                 }
                 None => {}
             }
@@ -428,7 +429,7 @@ impl Requests {
 
     /// Handles a snapshot that replaces the entries up to `last`. It shows only that no entry up to
     /// there has a later term, and which term the last one has.
-    pub(crate) fn skip(&mut self, last: EntryId, answers: &mut Answers) {
+    pub(crate) fn skip(&mut self, last: EntryId) {
         self.expand_runs();
         let places = (Index::ZERO, Term(0))..=(last.index, Term(u64::MAX));
         let placed: Vec<_> = self.appended.range(places).map(|(at, id)| (at, *id)).collect();
@@ -443,29 +444,29 @@ impl Requests {
             } else {
                 Answer::Unknown { at: Some(at) }
             };
-            self.close(id, answer, answers);
+            self.close(id, answer);
         }
     }
 
     /// Fails every request whose deadline has passed.
-    pub(crate) fn expire(&mut self, now: Timestamp, answers: &mut Answers) {
+    pub(crate) fn expire(&mut self, now: Timestamp) {
         self.expand_runs();
         while let Some(((deadline, id), ())) = self.deadlines.first()
             && deadline <= now
         {
-            self.give_up(id, Rejection::NoQuorum, answers);
+            self.give_up(id, Rejection::NoQuorum);
         }
     }
 
     /// Rejects all requests that await a retry, because this node was removed.
-    pub(crate) fn reject_waiting(&mut self, answers: &mut Answers) {
+    pub(crate) fn reject_waiting(&mut self) {
         for id in std::mem::take(&mut self.waiting) {
-            self.close(id, Answer::Rejected(Rejection::Stopped), answers);
+            self.close(id, Answer::Rejected(Rejection::Stopped));
         }
     }
 
     /// Fails all requests when the node stops, except those dispatched to the state machine.
-    pub(crate) fn stop(&mut self, answers: &mut Answers) {
+    pub(crate) fn stop(&mut self) {
         self.expand_runs();
         let is_open = |request: &Request| !matches!(request.stage, Stage::Applying(_));
         let open = self.open.iter_mut().filter(|(_, request)| is_open(request));
@@ -478,12 +479,12 @@ impl Requests {
             })
             .collect();
         for id in ids {
-            self.give_up(id, Rejection::Stopped, answers);
+            self.give_up(id, Rejection::Stopped);
         }
     }
 
     /// Fails a request with the most precise outcome that is known.
-    fn give_up(&mut self, id: RequestId, read: Rejection, answers: &mut Answers) {
+    fn give_up(&mut self, id: RequestId, read: Rejection) {
         let Some(request) = self.remove(id) else { return };
         let answer = match (request.what, request.stage) {
             (Operation::Read(_), _) => Answer::Rejected(read),
@@ -498,7 +499,7 @@ impl Requests {
             ) => Answer::Unknown { at: Some(at) },
             (_, Stage::Submitted(_) | Stage::Ready(_)) => Answer::Unknown { at: None },
         };
-        answers.push((id, answer));
+        self.answers.push_back((id, answer));
     }
 
     /// Removes a request from all indexes. Returns `None` if it already completed.

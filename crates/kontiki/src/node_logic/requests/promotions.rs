@@ -15,7 +15,7 @@ use kontiki_raft::{
     Change, ChangeSet, EntryId, MemberRole, Membership, NodeId, Promotion, Timestamp,
 };
 
-use crate::RequestId;
+use super::answer::RequestId;
 
 /// The requests that are waiting for their new members to become voters.
 #[derive(Debug, Default)]

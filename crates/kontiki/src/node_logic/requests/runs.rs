@@ -9,8 +9,7 @@ use std::collections::VecDeque;
 
 use kontiki_raft::{Bytes, EntryId, Index, Term, Timestamp};
 
-use super::{Operation, Request, Requests, Stage};
-use crate::RequestId;
+use super::{Operation, Request, RequestId, Requests, Stage};
 
 /// A command that the node has accepted.
 #[derive(Debug)]
@@ -79,7 +78,7 @@ impl Runs {
         Some(command.len())
     }
 
-    /// Forgets the proposals up to `index`, whose responses the driver delivers.
+    /// Forgets the proposals up to `index`, which the state machine has answered.
     pub(super) fn remove_upto(&mut self, index: Index) {
         while self.appended.pop_front_if(|run| run.count_upto(index) == run.count).is_some() {}
         while self.deadlines.pop_front_if(|(_, last)| *last <= index).is_some() {}
@@ -130,9 +129,6 @@ impl Requests {
             waiters.extend(requests.map(|(id, at)| (at.index, id)));
         }
         runs.dispatched = last;
-        if !self.keeps_responses {
-            runs.remove_upto(last);
-        }
         if 0 < others && others < waiters.len() {
             waiters.sort_unstable();
         }

@@ -8,7 +8,7 @@ use std::{collections::VecDeque, ops::RangeInclusive};
 
 use kontiki_raft::{Index, Term, Timestamp};
 
-use crate::RequestId;
+use crate::node_logic::RequestId;
 
 /// Removed entries that are tolerated in addition to one per live entry.
 const REMOVED_SLACK: usize = 64;

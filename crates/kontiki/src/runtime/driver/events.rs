@@ -2,14 +2,14 @@
 
 use std::{io, time::Instant};
 
-use kontiki_raft::{Body, Message, NodeId, Rejection, SnapshotMeta, Timestamp};
+use kontiki_raft::{Body, Input, Message, NodeId, Rejection, SnapshotMeta, Timestamp};
 
 use super::{Driver, WorkerEvent};
 use crate::{
-    Event, Fault, Fence, ProposeError, RequestId, StateMachine,
+    Fault, Fence, ProposeError, StateMachine,
     error::with_causes,
     node_logic::{
-        ApplyEvent, LogEvent,
+        ApplyEvent, LogEvent, RequestId,
         lifecycle::history::{self, Comparison},
     },
     runtime::request::Request,
@@ -104,7 +104,7 @@ impl<S: StateMachine> Driver<S> {
             Comparison::Conflict => return self.dispute.raise(now, from),
         }
         self.commit_delay.on_message(now, from, &message);
-        self.node.handle(now, Event::Message { from, message });
+        self.node.handle(now, Input::Message { from, message });
     }
 
     /// Checks a new leader before the core follows it. The logs of a rolled-back sole voter and its cluster
@@ -135,7 +135,7 @@ impl<S: StateMachine> Driver<S> {
     }
 
     pub(crate) fn on_notice(&mut self, now: Timestamp, notice: Notice) {
-        let event = match notice {
+        let input = match notice {
             Notice::Fault(fault) => return self.node.fail(fault),
             Notice::Refused(fault) => return self.on_refused(now, fault),
             Notice::Fenced(cause) => return self.fence(cause),
@@ -150,21 +150,19 @@ impl<S: StateMachine> Driver<S> {
                 return self.on_request(now, request);
             }
             Notice::Hashes { from, hashes } => return self.node.on_hashes(from, hashes),
-            Notice::Extension { from, extension } => {
-                return self.node.on_extension(now, from, extension);
-            }
-            Notice::ExtensionUnsupported(id) => return self.node.on_extension_unsupported(now, id),
+            Notice::Extension { from, extension } => Input::Extension { from, extension },
+            Notice::ExtensionUnsupported(id) => Input::ExtensionUnsupported { id },
             Notice::SnapshotRefused(id) => return self.node.on_snapshot_refused(id),
-            Notice::Exited(id) => return self.node.on_peer_exited(id),
-            Notice::Unreachable(id) => Event::PeerUnreachable { id },
-            Notice::NotSent(envelope) => Event::NotSent(envelope),
+            Notice::Exited(id) => Input::PeerExited { id },
+            Notice::Unreachable(id) => Input::PeerUnreachable { id },
+            Notice::NotSent(envelope) => Input::NotSent(envelope),
             Notice::SnapshotReceived { from, meta } => {
                 let id = self.identity.id;
                 tracing::info!(
                     %id, %from, index = %meta.last.index, "snapshot received",
                 );
                 self.record(|meters| meters.on_snapshot_received(from));
-                Event::SnapshotReceived { from, meta }
+                Input::SnapshotReceived { from, meta }
             }
             Notice::SnapshotSent { to, session, sent } => {
                 let (id, at) = (self.identity.id, sent.map(tracing::field::display));
@@ -172,10 +170,10 @@ impl<S: StateMachine> Driver<S> {
                     %id, %to, at, "snapshot transfer ended",
                 );
                 self.record(|meters| meters.on_snapshot_sent(to, sent.is_some()));
-                Event::SnapshotSent { to, session, sent }
+                Input::SnapshotSent { to, session, sent }
             }
-            Notice::PeerStore { id, store } => Event::PeerStore { id, store },
+            Notice::PeerStore { id, store } => Input::PeerStore { id, store },
         };
-        self.node.handle(now, event);
+        self.node.handle(now, input);
     }
 }

@@ -1,17 +1,21 @@
-//! A test harness that executes the actions of replicas manually, without clocks, threads or
-//! sockets.
+//! A test harness that executes the actions of nodes manually, without clocks, threads or sockets.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
+    io,
     sync::Arc,
     time::Duration,
 };
 
 use kontiki::{
-    Action, Answer, Bytes, Config, Entry, EntryId, Event, Index, Membership, Message, NodeId,
-    Payload, ReadMode, Recovered, Replica, RequestId, Role, Term, Timestamp,
+    Bytes, Change, ChangeSet, Command, Config, Entry, EntryId, Index, Membership, Message, NodeId,
+    Payload, ReadMode, Recovered, Role, StateMachine, Timestamp,
+    unstable::{
+        Answer, ApplyEvent, ApplyJob, LogEvent, LogJob, Node, NodeAction, NodeSettings, Position,
+        Reply, RequestId, Start, StoredEvent, StoredRead,
+    },
 };
-use kontiki_raft::{Apply, Body, LogWrite};
+use kontiki_raft::{Apply, Body, Input, LogWrite, RaftCore};
 
 use super::log_model::Image;
 
@@ -20,6 +24,31 @@ use super::log_model::Image;
 pub(crate) enum Outcome {
     Answer(Answer),
     Applied { at: EntryId, command: Bytes },
+}
+
+/// Responds with the command. Commands that start with `id:` are unique.
+#[derive(Debug)]
+pub(crate) struct Echo;
+
+impl StateMachine for Echo {
+    type Response = Bytes;
+    type Snapshot = Vec<u8>;
+
+    fn apply(&mut self, _: Command<'_>) -> Bytes {
+        unreachable!("the harness applies the entries")
+    }
+
+    fn snapshot(&mut self) -> io::Result<Vec<u8>> {
+        Ok(Vec::new())
+    }
+
+    fn restore(&mut self, _: EntryId, _: &mut dyn io::Read) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn is_unique(command: &Bytes) -> bool {
+        command.starts_with(b"id:")
+    }
 }
 
 /// A message in flight.
@@ -38,21 +67,16 @@ pub(crate) struct Harness {
     /// The partitioned nodes.
     pub(crate) partitioned: BTreeSet<NodeId>,
     genesis: Arc<Membership>,
-    next_request: u64,
 }
 
 #[derive(Debug)]
 pub(crate) struct TestNode {
-    pub(crate) replica: Replica,
+    pub(crate) logic: Node<Echo, ()>,
     config: Config,
     pub(crate) log: Image,
     pub(crate) writes: VecDeque<LogWrite>,
     pub(crate) applies: VecDeque<(Apply, Vec<(Index, RequestId)>)>,
     pub(crate) outcomes: BTreeMap<RequestId, Vec<Outcome>>,
-    /// The commands of entries that may belong to local requests, by entry ID.
-    unclaimed: BTreeMap<(Index, Term), Bytes>,
-    /// Whether the driver caches those commands as responses.
-    keeps_responses: bool,
     /// Writes do not complete.
     pub(crate) is_disk_stalled: bool,
     /// Applies do not complete.
@@ -82,41 +106,19 @@ impl Harness {
                 ..Recovered::default()
             };
             TestNode {
-                replica: Replica::new(config.clone(), recovered, now)
-                    .expect("the configuration is valid"),
+                logic: start(&config, recovered, now),
                 config,
                 log: Image::default(),
                 writes: VecDeque::new(),
                 applies: VecDeque::new(),
                 outcomes: BTreeMap::new(),
-                unclaimed: BTreeMap::new(),
-                keeps_responses: false,
                 is_disk_stalled: false,
                 is_machine_stalled: false,
             }
         });
         let nodes = nodes.collect();
         let (flights, partitioned) = (VecDeque::new(), BTreeSet::new());
-        let mut harness = Self { now, nodes, flights, partitioned, genesis, next_request: 0 };
-        harness.keep_responses();
-        harness
-    }
-
-    /// Creates nodes whose drivers do not cache unclaimed responses.
-    pub(crate) fn forgetful(count: u64) -> Self {
-        let mut harness = Self::new(count);
-        for node in &mut harness.nodes {
-            node.keeps_responses = false;
-        }
-        (1..=count).for_each(|id| harness.restart(id));
-        harness
-    }
-
-    fn keep_responses(&mut self) {
-        for node in &mut self.nodes {
-            node.keeps_responses = true;
-            node.replica.keep_responses();
-        }
+        Self { now, nodes, flights, partitioned, genesis }
     }
 
     pub(crate) fn node(&mut self, id: u64) -> &mut TestNode {
@@ -128,19 +130,15 @@ impl Harness {
         let (now, genesis) = (self.now, Arc::clone(&self.genesis));
         let node = self.node(id);
         let recovered = Recovered { is_pristine: false, ..node.log.recover(&genesis, Index::ZERO) };
-        node.replica = Replica::new(node.config.clone(), recovered, now)
-            .expect("the recovered state is valid");
-        if node.keeps_responses {
-            node.replica.keep_responses();
-        }
-        node.unclaimed.clear();
+        node.logic = start(&node.config, recovered, now);
+        node.outcomes.clear(); // the request IDs start again
         node.writes.clear();
         node.applies.clear();
     }
 
-    pub(crate) fn handle(&mut self, id: u64, event: Event) {
+    pub(crate) fn handle(&mut self, id: u64, input: Input) {
         let now = self.now;
-        self.node(id).replica.handle(now, event);
+        self.node(id).logic.handle(now, input);
     }
 
     pub(crate) fn propose(
@@ -161,25 +159,24 @@ impl Harness {
         command: impl Into<Bytes>,
         patience: Duration,
     ) -> RequestId {
-        let request = self.new_request();
-        let (command, deadline) = (command.into(), self.now + patience);
-        let is_session = false;
-        self.handle(id, Event::Propose { id: request, command, is_session, deadline });
-        request
+        let deadline = self.now + patience;
+        self.node(id).logic.propose((), command.into(), false, None, deadline)
     }
 
     pub(crate) fn read(&mut self, id: u64, patience: Duration) -> RequestId {
-        let request = self.new_request();
-        let deadline = self.now + patience;
-        let mode = ReadMode::ReadIndex;
-        self.handle(id, Event::Read { id: request, mode, deadline });
+        let now = self.now;
+        let request =
+            self.node(id).logic.read_barrier(now, (), ReadMode::ReadIndex, now + patience);
         self.poll(id);
         request
     }
 
-    fn new_request(&mut self) -> RequestId {
-        self.next_request += 1;
-        RequestId(self.next_request)
+    pub(crate) fn change(&mut self, id: u64, change: Change, patience: Duration) -> RequestId {
+        let now = self.now;
+        let change = ChangeSet::one(change);
+        let request = self.node(id).logic.change_membership(now, (), change, now + patience);
+        self.poll(id);
+        request
     }
 
     /// Returns all outcomes of a request.
@@ -197,35 +194,30 @@ impl Harness {
     /// Polls a node and executes or queues its actions.
     pub(crate) fn poll(&mut self, id: u64) {
         let (now, mut actions) = (self.now, Vec::new());
-        self.node(id).replica.poll(now, &mut actions);
+        self.node(id).logic.poll(now, &mut actions);
         for action in actions {
+            let node = self.node(id);
             match action {
-                Action::Send(envelope) => self.send(id, envelope.to, envelope.message),
-                Action::SendStored { mut envelope, range, .. } => {
-                    let entries = self.node(id).log.read(&range).to_vec();
+                NodeAction::Send(envelope) => self.send(id, envelope.to, envelope.message),
+                NodeAction::ReadStored(StoredRead { mut envelope, range, .. }) => {
                     if let Body::AppendEntries(append) = &mut envelope.message.body {
-                        append.entries = entries;
+                        append.entries = node.log.read(&range).to_vec();
                     }
-                    self.send(id, envelope.to, envelope.message);
+                    node.logic.on_stored(now, StoredEvent::Send(envelope));
+                    self.poll(id);
                 }
-                Action::Write(write) => self.node(id).writes.push_back(write),
-                Action::Apply { what, waiters } => {
-                    self.node(id).applies.push_back((what, waiters));
+                NodeAction::Log(LogJob::Write(write)) => node.writes.push_back(write),
+                NodeAction::Apply(ApplyJob::Apply { what, waiters }) => {
+                    node.applies.push_back((what, waiters));
                 }
-                Action::Answer { id: request, answer } => {
-                    let node = self.node(id);
-                    let outcome = match answer {
-                        Answer::Unknown { at: Some(at) } => node.claim(at),
-                        _ => None,
-                    };
-                    let outcomes = node.outcomes.entry(request).or_default();
-                    outcomes.push(outcome.unwrap_or(Outcome::Answer(answer)));
+                NodeAction::Answer { id, answer, .. } => {
+                    node.outcomes.entry(id).or_default().push(Outcome::Answer(answer));
                 }
-                Action::Purge { .. }
-                | Action::SendSnapshot { .. }
-                | Action::CancelSnapshot { .. }
-                | Action::Membership(..)
-                | Action::SoftState(_) => {}
+                NodeAction::Respond { id, at, reply: Reply::Response(command), .. } => {
+                    node.outcomes.entry(id).or_default().push(Outcome::Applied { at, command });
+                }
+                NodeAction::Stop(fault) => panic!("n{id} has stopped: {fault}"),
+                _ => {}
             }
         }
     }
@@ -240,7 +232,7 @@ impl Harness {
         // Added members are never started.
         let is_there = to.get() <= self.count();
         if is_there && !self.partitioned.contains(&from) && !self.partitioned.contains(&to) {
-            self.handle(to.get(), Event::Message { from, message });
+            self.handle(to.get(), Input::Message { from, message });
             self.poll(to.get());
         }
     }
@@ -251,16 +243,25 @@ impl Harness {
         while let Some(write) = self.node(id).next_write() {
             let LogWrite { batch, ticket } = write;
             self.node(id).log.write(&batch);
-            self.handle(id, Event::Persisted(ticket));
+            let now = self.now;
+            self.node(id).logic.on_log(now, LogEvent::Persisted { ticket, last: None });
             self.poll(id);
             has_worked = true;
         }
-        while let Some(upto) = self.node(id).apply() {
-            self.handle(id, Event::Applied { upto, durable: Index::ZERO });
-            self.poll(id);
+        while self.apply(id) {
             has_worked = true;
         }
         has_worked
+    }
+
+    /// Applies a node's next batch. Returns whether there was one.
+    pub(crate) fn apply(&mut self, id: u64) -> bool {
+        let now = self.now;
+        let node = self.node(id);
+        let Some(event) = node.apply() else { return false };
+        node.logic.on_apply(now, event);
+        self.poll(id);
+        true
     }
 
     /// Delivers messages and completes work until all nodes are idle, without advancing time.
@@ -286,7 +287,6 @@ impl Harness {
             && at <= end
         {
             self.now = self.now.max(at);
-            self.handle(id, Event::Timeout);
             self.poll(id);
             self.settle();
         }
@@ -299,7 +299,7 @@ impl Harness {
 
     fn next_deadline(&self) -> Option<(Timestamp, u64)> {
         let deadlines = self.nodes.iter().zip(1..);
-        deadlines.filter_map(|(node, id)| Some((node.replica.next_deadline()?, id))).min()
+        deadlines.filter_map(|(node, id)| Some((node.logic.next_deadline()?, id))).min()
     }
 
     /// Advances time until a connected node is the leader, and returns its ID.
@@ -307,7 +307,7 @@ impl Harness {
         for _ in 0..100 {
             let leads = |id: &u64| {
                 let node = &self.nodes[usize::try_from(*id - 1).expect("the ID fits in a usize")];
-                let soft_state = node.replica.status().soft_state;
+                let soft_state = node.logic.status().soft_state;
                 soft_state.role == Role::Leader && !self.partitioned.contains(&NodeId(*id))
             };
             if let Some(leader) = (1..=self.count()).find(leads) {
@@ -335,43 +335,45 @@ impl TestNode {
         if self.is_disk_stalled { None } else { self.writes.pop_front() }
     }
 
-    /// Returns the cached response to the entry `at`, if any.
-    fn claim(&mut self, at: EntryId) -> Option<Outcome> {
-        let command = self.unclaimed.remove(&(at.index, at.term))?;
-        Some(Outcome::Applied { at, command })
-    }
-
-    /// Applies the next queued batch. Returns its last index.
-    pub(crate) fn apply(&mut self) -> Option<Index> {
+    /// Applies the next queued batch.
+    fn apply(&mut self) -> Option<ApplyEvent<Bytes>> {
         if self.is_machine_stalled {
             return None;
         }
         let (what, waiters) = self.applies.pop_front()?;
+        let durable = Index::ZERO;
         let entries = match what {
             Apply::Entries(entries) => entries,
             Apply::Snapshot(meta) => {
                 assert!(waiters.is_empty(), "a snapshot has no waiters");
-                return Some(meta.last.index);
+                return Some(ApplyEvent::Restored { meta, durable });
             }
             Apply::Stored(range) => self.log.read(&range).to_vec(),
         };
-        for (index, request) in waiters {
-            assert!(self.keeps_responses || request != RequestId::UNCLAIMED);
+        let responses = waiters.into_iter().map(|(index, request)| {
             let entry = entries.iter().find(|entry| entry.id.index == index);
             let entry = entry.expect("each waiter refers to an entry in the batch");
             let Payload::Command(command) = &entry.payload else {
                 panic!("entry {} has a waiter but no command", entry.id);
             };
-            if request == RequestId::UNCLAIMED {
-                self.unclaimed.insert((entry.id.index, entry.id.term), command.clone());
-                continue;
-            }
-            let outcomes = self.outcomes.entry(request).or_default();
-            let too_late = Outcome::Answer(Answer::Unknown { at: Some(entry.id) });
-            if !self.keeps_responses || *outcomes != [too_late] {
-                outcomes.push(Outcome::Applied { at: entry.id, command: command.clone() });
-            }
-        }
-        entries.last().map(|entry| entry.id.index)
+            (request, entry.id, Reply::Response(command.clone()))
+        });
+        let upto = entries.last()?.id.index;
+        Some(ApplyEvent::Applied { upto, durable, bytes: 0, responses: responses.collect() })
     }
+}
+
+/// Starts a node with an empty state machine, and without storage for snapshots.
+fn start(config: &Config, recovered: Recovered, now: Timestamp) -> Node<Echo, ()> {
+    let settings = NodeSettings {
+        request_timeout: 60 * ELECTION_TIMEOUT,
+        transfer_timeout: ELECTION_TIMEOUT,
+        reads_max: config.pending_reads_max,
+        can_save: false,
+        snapshot_after_bytes: u64::MAX,
+    };
+    let position = Position { applied: EntryId::ZERO, membership: None, has_state: true };
+    let start = Start { position, is_in_memory: true, newest: None };
+    let core = RaftCore::new(config.clone(), recovered, now).expect("the state is valid");
+    Node::new(core, start, settings, now)
 }

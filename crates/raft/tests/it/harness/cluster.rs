@@ -4,9 +4,9 @@ use std::{collections::BTreeMap, error::Error, fmt::Write as _, sync::Arc, time:
 
 use kontiki_raft::{
     Apply, Body, ChangeSet, Config, Contradiction, Effects, Entry, EntryId, HardState, Index,
-    Input, Membership, Message, NodeId, Outbound, Payload, ProposalId, ProposalOutcome, RaftCore,
-    ReadOutcome, Reporting, Role, Round, Session, SoftState, Term, Timestamp, Unavailable,
-    WriteTicket,
+    Input, Membership, Message, NodeId, Options, Outbound, Payload, ProposalId, ProposalOutcome,
+    RaftCore, ReadOutcome, Reporting, Role, Round, Session, SoftState, Term, Timestamp,
+    Unavailable, WriteTicket,
 };
 
 use super::{
@@ -182,24 +182,20 @@ impl Cluster {
 
     pub(crate) fn restart(&mut self, id: NodeId) -> Result<()> {
         let (now, genesis) = (self.now, Arc::clone(&self.genesis));
-        let allows_fast_failover = self.allows_fast_failover;
-        let requires_two_copies =
-            self.requires_two_copies && !self.without_two_copies.contains(&id);
-        let reporting = self.reporting.filter(|_| !self.without_reports.contains(&id));
-        let start =
-            if self.witnesses.contains(&id) { RaftCore::restore_witness } else { RaftCore::new };
+        let mut options = Options::default();
+        options.allows_fast_failover = self.allows_fast_failover;
+        if self.requires_two_copies && !self.without_two_copies.contains(&id) {
+            options.single_copy_filter = Some(|command| command.starts_with(b"exempt"));
+        }
+        options.reporting = self.reporting.filter(|_| !self.without_reports.contains(&id));
+        options.needs_no_space = Some(|command| command.starts_with(b"delete"));
+        let is_witness = self.witnesses.contains(&id);
         let node = self.node(id)?;
+        node.config.is_witness = is_witness;
         node.recover_machine();
         let recovered = node.disk.durable.recover(&genesis, node.applied);
-        let mut core = start(node.config.clone(), recovered, now)?;
-        core.allow_fast_failover(allows_fast_failover);
-        if requires_two_copies {
-            core.require_two_copies(|command| command.starts_with(b"exempt"));
-        }
-        if let Some(reporting) = reporting {
-            core.enable_reports(reporting);
-        }
-        core.take_without_space(|command| command.starts_with(b"delete"));
+        let mut core = RaftCore::new(node.config.clone(), recovered, now)?;
+        core.set_options(options);
         node.printed = core.status().soft_state;
         node.core = Some(core);
         node.has_emitted_membership = false;
@@ -247,7 +243,9 @@ impl Cluster {
             let node = self.node(id)?;
             let Some(core) = &mut node.core else { return Ok(()) };
             core.poll(now, &mut effects);
-            if let Some(lost) = core.take_lost() {
+            node.is_probing |= std::mem::take(&mut effects.probes_disk);
+            let extensions = std::mem::take(&mut effects.extensions);
+            if let Some(lost) = effects.lost.take() {
                 node.disk.note_damage(lost.clone());
                 self.print_as(id, &format!("has lost {}..={}", lost.start(), lost.end()))?;
             }
@@ -263,7 +261,7 @@ impl Cluster {
             }
             let is_idle = effects.is_empty() && !self.finish(id)?;
             self.run_effects_once(id, &mut effects)?;
-            if !self.run_reports(id)? && is_idle {
+            if !self.run_reports(id, extensions)? && is_idle {
                 return Ok(());
             }
         }

@@ -1,7 +1,9 @@
 //! The health reports of a script's cluster. They share the links with the messages, but are not
 //! printed. Read requests are.
 
-use kontiki_raft::{ExtensionItem, Input, MemberHealth, NodeId, Problem, RaftCore, Tolerance};
+use kontiki_raft::{
+    Extension, ExtensionItem, Input, MemberHealth, NodeId, Problem, RaftCore, Tolerance,
+};
 
 use super::{
     cluster::{Cluster, Result},
@@ -11,11 +13,15 @@ use super::{
 
 impl Cluster {
     /// Sends a node's extensions, and probes its disk. Returns whether the core received an input.
-    pub(crate) fn run_reports(&mut self, from: NodeId) -> Result<bool> {
+    pub(crate) fn run_reports(
+        &mut self,
+        from: NodeId,
+        extensions: Vec<(NodeId, Extension)>,
+    ) -> Result<bool> {
         let node = self.node(from)?;
-        let Some(core) = &mut node.core else { return Ok(false) };
-        let extensions = core.take_extensions();
-        node.is_probing |= core.take_disk_probe();
+        if node.core.is_none() {
+            return Ok(false);
+        }
         let mut inputs = Vec::new();
         if node.disk_pace == Pace::Fast && std::mem::take(&mut node.is_probing) {
             inputs.push(Input::DiskProbed);

@@ -3,27 +3,14 @@
 use std::time::Duration;
 
 use kontiki::{
-    Answer, Bytes, Change, ChangeError, ChangeSet, EntryId, Event, MemberRole, Membership, NodeId,
-    Rejection, RequestId, SnapshotMeta,
+    Bytes, Change, ChangeError, EntryId, MemberRole, Membership, NodeId, Rejection, SnapshotMeta,
+    unstable::{Answer, RequestId},
 };
+use kontiki_raft::Input;
 
 use crate::support::harness::{ELECTION_TIMEOUT, HEARTBEAT, Harness, Outcome};
 
 const LONG: Duration = Duration::from_secs(60);
-
-fn change(
-    harness: &mut Harness,
-    id: u64,
-    number: u64,
-    change: Change,
-    patience: Duration,
-) -> RequestId {
-    let request = RequestId(1_000_000 + number);
-    let (change, deadline) = (ChangeSet::one(change), harness.now + patience);
-    harness.handle(id, Event::ChangeMembership { id: request, change, deadline });
-    harness.poll(id);
-    request
-}
 
 fn changed(outcome: Outcome) -> (EntryId, Membership) {
     match outcome {
@@ -48,7 +35,7 @@ fn a_change_completes_when_its_last_step_is_committed() {
     for (number, id) in (0..).zip([leader, follower]) {
         let other = NodeId((follower % 3) + 1);
         let what = if number == 0 { Change::Demote(other) } else { Change::Promote(other) };
-        let request = change(&mut harness, id, number, what, LONG);
+        let request = harness.change(id, what, LONG);
         assert_eq!(harness.outcomes(id, request), [], "the change is not committed yet");
         harness.run_for(5 * HEARTBEAT);
         let (at, membership) = changed(harness.outcome(id, request));
@@ -64,7 +51,7 @@ fn concurrent_changes_run_sequentially() {
     let mut harness = Harness::new(3);
     let leader = harness.elect();
     let requests: Vec<RequestId> = (0..4)
-        .map(|number| change(&mut harness, leader, number, learner(&format!("new{number}")), LONG))
+        .map(|number| harness.change(leader, learner(&format!("new{number}")), LONG))
         .collect();
     harness.run_for(10 * HEARTBEAT);
     let mut ids: Vec<EntryId> =
@@ -72,7 +59,7 @@ fn concurrent_changes_run_sequentially() {
     ids.sort_unstable_by_key(|id| id.index);
     ids.dedup();
     assert_eq!(ids.len(), 4, "each change has its own entry");
-    let members = harness.node(leader).replica.status().membership.members.len();
+    let members = harness.node(leader).logic.status().membership.members.len();
     assert_eq!(members, 7);
 }
 
@@ -81,7 +68,7 @@ fn an_invalid_change_is_rejected_immediately() {
     let mut harness = Harness::new(3);
     let leader = harness.elect();
     let nobody = NodeId(99);
-    let request = change(&mut harness, leader, 0, Change::Remove(nobody), LONG);
+    let request = harness.change(leader, Change::Remove(nobody), LONG);
     harness.settle();
     let why = Rejection::InvalidChange(ChangeError::NoSuchMember(nobody));
     assert_eq!(harness.outcome(leader, request), Outcome::Answer(Answer::Rejected(why)));
@@ -92,7 +79,7 @@ fn a_change_that_times_out_has_an_unknown_outcome() {
     let mut harness = Harness::new(3);
     let leader = harness.elect();
     harness.partitioned.insert(NodeId(leader));
-    let request = change(&mut harness, leader, 0, learner("new"), ELECTION_TIMEOUT / 2);
+    let request = harness.change(leader, learner("new"), ELECTION_TIMEOUT / 2);
     harness.run_for(ELECTION_TIMEOUT);
     let outcome = harness.outcome(leader, request);
     assert!(matches!(outcome, Outcome::Answer(Answer::Unknown { at: Some(_) })), "{outcome:?}");
@@ -118,9 +105,9 @@ fn proposals_skipped_by_a_snapshot_have_an_unknown_outcome() {
     }
     let at = usize::try_from(appended.index.get() - 1).unwrap();
     let last = harness.node(new).log.entries[at].id;
-    let membership = harness.node(new).replica.status().membership.clone().into();
+    let membership = harness.node(new).logic.status().membership.clone().into();
     let meta = SnapshotMeta { last, membership };
-    harness.handle(old, Event::SnapshotReceived { from: NodeId(new), meta });
+    harness.handle(old, Input::SnapshotReceived { from: NodeId(new), meta });
     harness.poll(old);
     harness.settle();
     let outcome = harness.outcome(old, lost);
@@ -128,7 +115,7 @@ fn proposals_skipped_by_a_snapshot_have_an_unknown_outcome() {
     // The snapshot's last entry is known, and differs from the proposal's.
     let expected = Outcome::Answer(Answer::Superseded { at: appended });
     assert_eq!(harness.outcome(old, superseded), expected);
-    let status = harness.node(old).replica.status();
+    let status = harness.node(old).logic.status();
     assert_eq!((status.applied_index, status.log_start), (last.index, last));
 
     // The node continues from the snapshot.
@@ -147,7 +134,7 @@ fn a_change_is_accepted_while_the_proposal_queue_is_full() {
         config.uncommitted_bytes_max = 1000;
     });
     harness.propose(1, "x".repeat(1000), LONG);
-    let request = change(&mut harness, 1, 0, learner("new"), LONG);
+    let request = harness.change(1, learner("new"), LONG);
     harness.elect();
     harness.run_for(5 * HEARTBEAT);
     changed(harness.outcome(1, request));
@@ -158,14 +145,14 @@ fn a_change_is_accepted_while_the_proposal_queue_is_full() {
 fn a_single_voter_with_a_full_disk_rejects_writes_and_serves_reads() {
     let mut harness = Harness::new(1);
     let leader = harness.elect();
-    harness.handle(leader, Event::StorageSpace { is_full: true });
+    harness.handle(leader, Input::StorageSpace { is_full: true });
     let refused = harness.propose(leader, "no room", LONG);
     let read = harness.read(leader, LONG);
     harness.settle();
     let no_space = Outcome::Answer(Answer::Rejected(Rejection::NoSpace));
     assert_eq!(harness.outcome(leader, refused), no_space);
     assert!(matches!(harness.outcome(leader, read), Outcome::Answer(Answer::ReadReady { .. })));
-    harness.handle(leader, Event::StorageSpace { is_full: false });
+    harness.handle(leader, Input::StorageSpace { is_full: false });
     let taken = harness.propose(leader, "room", LONG);
     harness.settle();
     assert!(matches!(harness.outcome(leader, taken), Outcome::Applied { .. }));
@@ -178,13 +165,13 @@ fn a_removed_node_rejects_requests_immediately() {
     let mut harness = Harness::new(3);
     let leader = harness.elect();
     let follower = leader % 3 + 1;
-    let remove = change(&mut harness, leader, 0, Change::Remove(NodeId(follower)), LONG);
+    let remove = harness.change(leader, Change::Remove(NodeId(follower)), LONG);
     harness.run_for(5 * HEARTBEAT);
     changed(harness.outcome(leader, remove));
     let asked = [
         harness.propose(follower, "x", LONG),
         harness.read(follower, LONG),
-        change(&mut harness, follower, 1, learner("new"), LONG),
+        harness.change(follower, learner("new"), LONG),
     ];
     for request in asked {
         let refused = Outcome::Answer(Answer::Rejected(Rejection::Stopped));

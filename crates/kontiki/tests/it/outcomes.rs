@@ -1,9 +1,12 @@
-//! Tests that a replica gives each request exactly one outcome, and that the outcome is correct.
+//! Tests that a node gives each request exactly one outcome, and that the outcome is correct.
 
 use std::time::Duration;
 
-use kontiki::{Answer, Bytes, Envelope, Event, Index, NodeId, Rejection, RequestId, Role, Term};
-use kontiki_raft::{Body, LogWrite};
+use kontiki::{
+    Bytes, Envelope, NodeId, Rejection, Role, Term,
+    unstable::{Answer, RequestId},
+};
+use kontiki_raft::{Body, Input, LogWrite};
 use proptest::prelude::*;
 
 use crate::support::harness::{ELECTION_TIMEOUT, Flight, HEARTBEAT, Harness, Outcome};
@@ -108,7 +111,7 @@ fn an_appended_proposal_that_times_out_has_an_unknown_outcome() {
 }
 
 /// The transport reports the proposal as not sent, because it has no connection to the leader yet.
-/// The replica retries transparently, sooner than it would time out on a lost response.
+/// The node retries transparently, sooner than it would time out on a lost response.
 #[test]
 fn an_unsent_proposal_is_retried() {
     let mut harness = Harness::new(3);
@@ -119,7 +122,7 @@ fn an_unsent_proposal_is_retried() {
     let is_forward = |flight: &Flight| matches!(flight.message.body, Body::Propose(_));
     let at = harness.flights.iter().position(is_forward).unwrap();
     let Flight { to, message, .. } = harness.flights.remove(at).unwrap();
-    harness.handle(follower, Event::NotSent(Envelope { to, message }));
+    harness.handle(follower, Input::NotSent(Envelope { to, message }));
     harness.run_for(ELECTION_TIMEOUT / 2);
     assert_applied(harness.outcome(follower, request), "once");
     assert_eq!(harness.times_in_log(leader, &Bytes::from_static(b"once")), 1);
@@ -148,15 +151,13 @@ fn overtake(harness: &mut Harness, command: &'static str) -> (u64, RequestId, Fl
     (follower, request, held.expect("the leader has replied"))
 }
 
-/// The entry arrives before the leader's reply. The driver has cached the state machine's response.
+/// The entry arrives before the leader's reply. The node has cached the state machine's response.
 #[test]
 fn a_reply_after_its_entry_claims_the_cached_response() {
     let mut harness = Harness::new(3);
     let (follower, request, reply) = overtake(&mut harness, "overtaken");
-    assert!(harness.node(follower).replica.has_forwarded());
     harness.deliver(reply);
     assert_applied(harness.outcome(follower, request), "overtaken");
-    assert!(!harness.node(follower).replica.has_forwarded());
 }
 
 /// The reply arrives while the entry is being applied, so the response is not available yet.
@@ -186,16 +187,6 @@ fn a_reply_for_an_overwritten_entry_claims_no_response() {
     harness.deliver(Flight { from, to, message });
     let outcome = harness.outcome(follower, request);
     assert!(matches!(outcome, Outcome::Answer(Answer::Superseded { .. })), "{outcome:?}");
-}
-
-/// If the driver discards unmatched responses, the only correct outcome is "unknown".
-#[test]
-fn a_late_reply_has_an_unknown_outcome_without_response_caching() {
-    let mut harness = Harness::forgetful(3);
-    let (follower, request, reply) = overtake(&mut harness, "overtaken");
-    harness.deliver(reply);
-    let outcome = harness.outcome(follower, request);
-    assert!(matches!(outcome, Outcome::Answer(Answer::Unknown { at: Some(_) })), "{outcome:?}");
 }
 
 /// The state machine makes no progress, typically because its disk is full.
@@ -246,7 +237,7 @@ fn a_follower_serves_no_read_during_log_replay() {
         harness.run_for(HEARTBEAT);
         assert_applied(harness.outcome(leader, request), command);
     }
-    let committed = harness.node(leader).replica.status().commit_index;
+    let committed = harness.node(leader).logic.status().commit_index;
     harness.restart(follower);
     harness.node(follower).is_machine_stalled = true;
     let early = harness.read(follower, LONG); // no leader is known yet
@@ -256,7 +247,7 @@ fn a_follower_serves_no_read_during_log_replay() {
     harness.node(follower).is_machine_stalled = false;
     let mut steps = 0;
     loop {
-        let applied = harness.node(follower).replica.status().applied_index;
+        let applied = harness.node(follower).logic.status().applied_index;
         for read in [early, late] {
             let is_served = !harness.outcomes(follower, read).is_empty();
             assert_eq!(is_served, committed <= applied, "{read:?} at {applied}");
@@ -264,9 +255,7 @@ fn a_follower_serves_no_read_during_log_replay() {
         if committed <= applied {
             break;
         }
-        let upto = harness.node(follower).apply().expect("there is more to replay");
-        harness.handle(follower, Event::Applied { upto, durable: Index::ZERO });
-        harness.poll(follower);
+        assert!(harness.apply(follower), "there is more to replay");
         steps += 1;
     }
     assert!(1 < steps, "the replay must take several steps");
@@ -312,12 +301,12 @@ fn no_request_succeeds_after_a_failed_write() {
     harness.node(1).is_disk_stalled = true;
     let proposal = harness.propose(1, "x", LONG);
     let LogWrite { ticket, .. } = harness.node(1).writes.pop_front().expect("a write is pending");
-    harness.handle(1, Event::WriteFailed(ticket));
+    harness.handle(1, Input::WriteFailed(ticket));
     harness.poll(1);
     let outcome = harness.outcome(1, proposal);
     assert!(matches!(outcome, Outcome::Answer(Answer::Unknown { .. })), "{outcome:?}");
 
-    assert_eq!(harness.node(1).replica.status().soft_state.role, Role::Stopped);
+    assert_eq!(harness.node(1).logic.status().soft_state.role, Role::Stopped);
     let late = harness.propose(1, "y", LONG);
     let stopped = Answer::Rejected(Rejection::Stopped);
     assert_eq!(harness.outcome(1, late), Outcome::Answer(stopped));
@@ -382,7 +371,6 @@ proptest! {
                 Disruption::Wait(ms) => {
                     harness.now = harness.now + Duration::from_millis(ms.into());
                     for id in 1..=3 {
-                        harness.handle(id, Event::Timeout);
                         harness.poll(id);
                     }
                 }
