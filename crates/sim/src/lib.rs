@@ -1,6 +1,6 @@
 //! Kontiki's deterministic simulator, with fault injection and correctness checkers.
 //!
-//! A [`World`] runs a cluster of real [`Replica`](kontiki::Replica)s and logs on one thread, with a
+//! A [`World`] runs a cluster of real nodes and logs on one thread, with a
 //! simulated network, disks and clocks. The same seed always produces the same run. After every
 //! event, the Raft invariants are checked against each node's state and durable storage.
 //!

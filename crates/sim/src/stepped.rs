@@ -10,9 +10,9 @@ use std::{
 };
 
 use kontiki::{
-    Answer, AppliedHash, Fault, LogWriter, SnapshotTransfer, StateMachine,
+    AppliedHash, Fault, LogWriter, SnapshotTransfer, StateMachine,
     unstable::{
-        Applier, ApplyJob, LogJob, NodeAction, NodeSettings, Resources, SteppedNode,
+        Answer, Applier, ApplyJob, LogJob, NodeAction, NodeSettings, Resources, SteppedNode,
         SteppedWorkers, StoredRead, lifecycle::open::OpenOptions,
     },
 };

@@ -131,7 +131,7 @@ impl<S: StateMachine> Standalone<S> {
         });
         let measured = driver.measure(now, control.len(), append.len());
         if std::mem::take(&mut resources.has_new_members) || measured.is_some() {
-            self.guard.publish(Summary::of(driver.node.replica()));
+            self.guard.publish(Summary::of(driver.node.core()));
         }
         if let Some(status) = measured {
             self.measure_peers(&status);
@@ -148,7 +148,7 @@ impl<S: StateMachine> Standalone<S> {
     fn derive_lineage(&mut self) {
         if self.is_lineage_pending {
             self.is_lineage_pending = self.guard.update(|record| {
-                record.observe(self.driver.node.replica());
+                record.observe(self.driver.node.core());
                 record.lineage.is_pending()
             });
         }

@@ -6,11 +6,12 @@ use std::{io, ops::RangeInclusive, sync::Arc, task::Poll};
 
 use fastrand::Rng;
 use kontiki::{
-    Context, Entry, EntryId, Index, LogFailure, LogReader, NodeId, Payload, RequestId,
-    SessionCommand, SessionId, SnapshotWriter as _, StateMachine as _,
+    Context, Entry, EntryId, Index, LogFailure, LogReader, NodeId, Payload, SessionCommand,
+    SessionId, SnapshotWriter as _, StateMachine as _,
     db::{DatabaseError, Never, Persistent, Protocol, Transactional, TypedMachine as _},
     unstable::{
-        Applier, ApplierParts, ApplyEvent, ApplyJob, Reply, SessionCodec, Sessions, recover,
+        Applier, ApplierParts, ApplyEvent, ApplyJob, Reply, RequestId, SessionCodec, Sessions,
+        recover,
     },
 };
 use kontiki_disk::sim::{Fault, SimDisk};

@@ -137,7 +137,8 @@ mod tests {
 
     #[test]
     fn plenty_of_memory_leaves_the_queues_unchanged() {
-        let defaults = Config { log_bytes_max: 5 << 30, ..Config::new(kontiki::NodeId(1), 0) };
+        let mut defaults = Config::new(kontiki::NodeId(1), 0);
+        defaults.log_bytes_max = 5 << 30;
         let store = StoreOptions::default();
         for limit in [None, Some(8 << 30)] {
             let queues = QueueSizing::new(Capacity::of(limit));

@@ -8,10 +8,12 @@ use std::{
 };
 
 use kontiki::{
-    Event, GroupId,
+    GroupId,
     unstable::{LogEvent, LogJob, Observation},
 };
-use kontiki_raft::{Apply, Envelope, Index, NodeId, Recovered, SoftState, Status, WriteBatch};
+use kontiki_raft::{
+    Apply, Envelope, Index, Input, NodeId, Recovered, SoftState, Status, WriteBatch,
+};
 
 use crate::{
     Recorder,
@@ -144,7 +146,7 @@ impl Trace {
                 Note::Sent { message, fate: Fate::Travels }
             }
             // Frames carry no message numbers, so this assumes that the latest equal message arrives.
-            Observation::Input(Event::Message { from, message }) => {
+            Observation::Input(Input::Message { from, message }) => {
                 let envelope = Envelope { to: node, message: message.clone() };
                 let summary = Summary::new(0, *from, &envelope);
                 let position = self.in_flight.iter().position(|(sent, _)| *sent == summary);
@@ -153,8 +155,8 @@ impl Trace {
                 };
                 Note::Delivered(Summary::new(number, *from, &envelope))
             }
-            Observation::Input(Event::StorageSpace { is_full: true }) => Note::Full { node },
-            Observation::Input(Event::SnapshotReceived { from, meta }) => {
+            Observation::Input(Input::StorageSpace { is_full: true }) => Note::Full { node },
+            Observation::Input(Input::SnapshotReceived { from, meta }) => {
                 Note::SnapshotReceived { node, from: *from, last: meta.last }
             }
             Observation::SendingSnapshot(transfer) => {

@@ -7,8 +7,8 @@ use std::{
 };
 
 use kontiki::{
-    Bytes, ChangeSet, Compaction, Config, Event, Fault, Health, KnownStores, Local, Membership,
-    NodeId, NodeIdentity, ProposeError, StartError, Timestamp,
+    Bytes, ChangeSet, Compaction, Config, Fault, Health, KnownStores, Local, Membership, NodeId,
+    NodeIdentity, ProposeError, StartError, Timestamp,
     unstable::{
         Applier, LogNext, SteppedNode,
         lifecycle::{
@@ -22,6 +22,7 @@ use kontiki::{
     with_causes,
 };
 use kontiki_log::{Log, Opened};
+use kontiki_raft::Input;
 
 use super::{
     database::Database,
@@ -96,16 +97,12 @@ impl Member {
             snapshots: None,
         };
         let start = stored.recover()?;
-        let config = Config {
-            heartbeat_interval: Duration::from_millis(250),
-            awaits_all_founders: !host.founds_by_majority,
-            sole_founder_delay: if host.is_library {
-                Duration::ZERO
-            } else {
-                sole_founder::CAMPAIGN_DELAY
-            },
-            ..Config::new(id, seed)
-        };
+        let mut config = Config::new(id, seed);
+        config.heartbeat_interval = Duration::from_millis(250);
+        config.awaits_all_founders = !host.founds_by_majority;
+        if !host.is_library {
+            config.sole_founder_delay = sole_founder::CAMPAIGN_DELAY;
+        }
         let settings = node_settings(&config, Some(REQUEST_TIMEOUT), Compaction::default(), false);
         let options = OpenOptions {
             has_had_peers: !known_stores.is_empty(),
@@ -149,7 +146,7 @@ impl Member {
     }
 
     pub(super) fn summary(&self) -> Summary {
-        Summary::of(self.node.replica())
+        Summary::of(self.node.core())
     }
 
     /// Reconnects to the peers whose address has changed.
@@ -245,7 +242,7 @@ impl World {
     }
 
     /// Passes an event to the node, and executes everything that follows from it.
-    pub(super) fn handle(&mut self, host: usize, event: Event) {
+    pub(super) fn handle(&mut self, host: usize, event: Input) {
         let now = self.now;
         let Some(member) = self.member_mut(host) else { return };
         member.node.handle(now, event);
@@ -262,7 +259,7 @@ impl World {
             if let Some(fault) = member.node.fault().cloned() {
                 return self.on_stop(host, &fault);
             }
-            member.record.observe(member.node.replica());
+            member.record.observe(member.node.core());
             let is_idle = !outputs.iter().any(has_effect);
             for output in outputs {
                 self.execute(host, output);

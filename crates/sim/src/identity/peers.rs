@@ -4,7 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use kontiki::{
-    DiscoverError, Discovered, Event, Extension, Message, NodeId, StoreCheck, StoreId,
+    DiscoverError, Discovered, Extension, Message, NodeId, StoreCheck, StoreId,
     unstable::lifecycle::{
         admission::{Greeting, Reaction, Refusal},
         dispute::{Rejection, Verdict},
@@ -15,6 +15,7 @@ use kontiki::{
         report::{Details, Invitation, Report, State},
     },
 };
+use kontiki_raft::Input;
 
 use super::{
     checker::Provenance,
@@ -112,7 +113,7 @@ impl World {
             }
             StoreCheck::Unrecorded => return Err(Refusal::Unrecorded),
         }
-        self.handle(host, Event::PeerStore { id, store: found });
+        self.handle(host, Input::PeerStore { id, store: found });
         Ok(())
     }
 
@@ -303,7 +304,7 @@ impl World {
                 member.senders.insert(from, (sender.incarnation, now));
                 match frame {
                     Frame::Message(message) => {
-                        member.node.handle(now, Event::Message { from, message });
+                        member.node.handle(now, Input::Message { from, message });
                     }
                     Frame::Extension(extension) => member.node.on_extension(now, from, extension),
                 }

@@ -1,7 +1,7 @@
 //! Client and operator requests.
 
-use kontiki::{Event, SessionCommand};
-use kontiki_raft::{Bytes, NodeId, ReadMode};
+use kontiki::SessionCommand;
+use kontiki_raft::{Bytes, Input, NodeId, ReadMode};
 
 use super::{World, place};
 use crate::{
@@ -138,7 +138,7 @@ impl World {
     pub fn transfer_leadership(&mut self, id: NodeId, to: Option<NodeId>) -> Result<(), Failure> {
         let Some(process) = &self.nodes[place(id)].process else { return Ok(()) };
         let incarnation = process.incarnation;
-        let event = Event::TransferLeadership { to };
+        let event = Input::TransferLeadership { to };
         self.dispatch(id, NodeEvent::Event { incarnation, event })
             .map_err(|broken| self.failure(broken))
     }

@@ -1,7 +1,6 @@
 //! Full link queues and slow disk reads.
 
-use kontiki::Event;
-use kontiki_raft::{Envelope, NodeId};
+use kontiki_raft::{Envelope, Input, NodeId};
 
 use super::{Checked, World};
 use crate::{
@@ -22,7 +21,7 @@ impl World {
         let message = Summary::new(self.messages, id, envelope);
         self.note(Note::Sent { message, fate: Fate::Lost });
         let incarnation = self.incarnation(id);
-        for event in [Event::PeerUnreachable { id: envelope.to }, Event::NotSent(envelope.clone())]
+        for event in [Input::PeerUnreachable { id: envelope.to }, Input::NotSent(envelope.clone())]
         {
             self.schedule(self.now, id, NodeEvent::Event { incarnation, event });
         }

@@ -5,8 +5,7 @@ use std::{
     time::Duration,
 };
 
-use kontiki::Event;
-use kontiki_raft::NodeId;
+use kontiki_raft::{Input, NodeId};
 
 use super::{World, nanos, place};
 use crate::{
@@ -129,7 +128,7 @@ impl World {
                     who,
                     2 * count + 1,
                 );
-                let event = Event::PeerUnreachable { id };
+                let event = Input::PeerUnreachable { id };
                 self.schedule(self.now + delay, peer, NodeEvent::Event { incarnation, event });
             }
         }

@@ -7,13 +7,10 @@ use std::{
     time::Duration,
 };
 
-use kontiki::{
-    Event, RequestId,
-    unstable::{ApplyJob, StoredRead},
-};
+use kontiki::unstable::{ApplyJob, RequestId, StoredRead};
 use kontiki_log::Snapshots;
 use kontiki_raft::{
-    Bytes, ChangeSet, EntryId, Index, Membership, NodeId, ReadMode, Role, StoreId, Term,
+    Bytes, ChangeSet, EntryId, Index, Input, Membership, NodeId, ReadMode, Role, StoreId, Term,
 };
 
 use crate::{
@@ -197,7 +194,7 @@ pub(crate) enum NodeEvent {
     /// An input for one incarnation.
     Event {
         incarnation: u64,
-        event: Event,
+        event: Input,
     },
     /// Evidence that a peer's process has exited.
     PeerExited {

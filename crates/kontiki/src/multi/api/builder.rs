@@ -385,7 +385,8 @@ impl HostBuilder {
     }
 
     pub(crate) fn validate(&mut self) -> Result<PathBuf, StartError> {
-        let config = Config { id: NodeId(1), ..self.config.clone() };
+        let mut config = self.config.clone();
+        config.id = NodeId(1);
         config.validate().map_err(|error| StartError::Restore(RestoreError::Config(error)))?;
         if self.apply_threads.is_some_and(|count| count < 2) {
             return Err(setting("`apply_threads` must be at least 2"));

@@ -7,10 +7,9 @@
 use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
 use kontiki_log::shared::{GroupId, HostId};
-use kontiki_raft::{NodeId, ProgressState, Timestamp};
+use kontiki_raft::{Input, NodeId, ProgressState, Timestamp};
 
 use crate::{
-    Event,
     multi::{
         net::{peers::Peers, wire::Load},
         replica::group::Group,
@@ -92,7 +91,7 @@ impl Balancer {
     pub(super) fn transfer(&self, now: Timestamp, group: &mut Group, to: NodeId) {
         let retry_at = now + self.election_timeout * RETRY_TIMEOUTS;
         group.balancing_attempt = Some((group.instance.soft_state().term, retry_at));
-        group.instance.handle(now, Event::TransferLeadership { to: Some(to) });
+        group.instance.handle(now, Input::TransferLeadership { to: Some(to) });
     }
 
     fn back_off(&mut self, rounds: u32) {
@@ -138,7 +137,7 @@ impl Balancer {
     ) -> Vec<(GroupId, NodeId)> {
         let mut led: Vec<&Group> =
             groups.iter().map(|(_, group)| group).filter(|group| group.is_leader()).collect();
-        led.retain(|group| group.instance.replica().status().transfer_to.is_none());
+        led.retain(|group| group.instance.core().status().transfer_to.is_none());
         led.sort_by_key(|group| Reverse(group.is_quiescent()));
         let mut leaders = led.len() as u64;
         let mut transfers = Vec::new();
@@ -160,7 +159,7 @@ impl Balancer {
     /// Returns the group's data voter on `host` if it can take over without delay.
     fn successor_on(&self, now: Timestamp, group: &Group, host: HostId) -> Option<NodeId> {
         let (id, _) = group.others().find(|(_, other)| *other == host)?;
-        let status = group.instance.replica().status();
+        let status = group.instance.core().status();
         let progress = status.progress.iter().find(|progress| progress.id == id)?;
         let has_failed = |(term, retry_at)| term == status.term() && now < retry_at;
         let is_settled = group.is_settled() && !group.balancing_attempt.is_some_and(has_failed);
@@ -173,7 +172,7 @@ impl Balancer {
             }
         };
         let is_voter = status.membership.data_voters().any(|voter| voter == id);
-        let is_suspect = group.instance.replica().core().is_peer_suspect(id);
+        let is_suspect = group.instance.core().is_peer_suspect(id);
         (is_settled && is_current && is_voter && !is_suspect).then_some(id)
     }
 }

@@ -69,7 +69,7 @@ impl Engine {
     /// replicas cannot elect a leader after a restart, even if they no longer reach the successor.
     pub(super) fn fence(&mut self, group: GroupId) {
         let Some(running) = self.groups.schedule(group) else { return };
-        let next = running.instance.replica().status().last.index.next();
+        let next = running.instance.core().status().last.index.next();
         self.context.log.push(LogRequest::Job(group, LogJob::Lost(next..=next)));
         running.instance.fail(Fault::Removed);
     }

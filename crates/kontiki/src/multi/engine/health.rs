@@ -1,10 +1,10 @@
 //! Reports the failure, exit and return of other hosts to the groups.
 
 use kontiki_log::shared::HostId;
-use kontiki_raft::{Role, Timestamp};
+use kontiki_raft::{Input, Role, Timestamp};
 
 use super::Engine;
-use crate::{Event, HostEvent, multi::replica::group::Group};
+use crate::{HostEvent, multi::replica::group::Group};
 
 impl Engine {
     /// Reports exits to the groups that are awake. A quiescent follower learns of one in
@@ -48,7 +48,7 @@ impl Engine {
                 } else if let Some((member, _)) = member.filter(|_| !is_healthy)
                     && let Some(group) = self.groups.schedule(id)
                 {
-                    group.instance.handle(now, Event::PeerUnreachable { id: member });
+                    group.instance.handle(now, Input::PeerUnreachable { id: member });
                 }
             }
         }
@@ -57,6 +57,5 @@ impl Engine {
 
 /// Reads the role from the core, because a message in this turn may have deposed the leader.
 fn leads_with_witness(group: &Group) -> bool {
-    group.membership.has_witness()
-        && group.instance.replica().status().soft_state.role == Role::Leader
+    group.membership.has_witness() && group.instance.core().status().soft_state.role == Role::Leader
 }

@@ -17,7 +17,7 @@ use std::{
 use kontiki_log::shared::{
     GroupId, GroupReader, Registration, RegistryRecord, ReplicaSpec, ReplicaState,
 };
-use kontiki_raft::{Config, Recovered};
+use kontiki_raft::Recovered;
 use tokio::sync::watch;
 
 use super::{Engine, Input, Reply, recovery::Recovery, subscriptions::closed_event};
@@ -294,11 +294,15 @@ impl Engine {
         self.occupied += 1;
         let (id, kind) = (entry.spec.node, setup.machines(&entry.spec.kind));
         let (inbox, span) = (setup.inbox.clone(), group_span(&group.0.to_string()));
+        let mut config = setup.config.clone();
+        config.id = id;
+        config.seed = seed;
+        // A replica exists only by invitation, so a wiped host never starts one with an empty log.
+        config.awaits_all_founders = false;
         let parts = OpenParts {
             spec: entry.spec.clone(),
             identity: NodeIdentity { id, cluster: entry.cluster, store: identity.store },
-            // A replica exists only by invitation, so a wiped host never starts one with an empty log.
-            config: Config { id, seed, awaits_all_founders: false, ..setup.config.clone() },
+            config,
             settings: setup.settings,
             recovered: Recovered { is_pristine, ..recovered },
             reader,

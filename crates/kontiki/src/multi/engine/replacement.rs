@@ -40,7 +40,7 @@ impl Engine {
         }
         for (id, changes) in due.into_iter().take(MOVES_MAX.saturating_sub(in_flight)) {
             let Some(group) = self.schedule(now, id) else { continue };
-            let expect = Some(group.instance.replica().status().last);
+            let expect = Some(group.instance.core().status().last);
             group.replacement_started_at = Some(now);
             group.instance.change_membership(now, ChangeSet { changes, expect });
         }
@@ -54,7 +54,7 @@ impl Engine {
     /// Whether this replica leads a move that has just started, or whose new replica responds.
     fn is_moving(&self, now: Timestamp, group: &Group) -> bool {
         let is_recent = |at: Timestamp| now < at + self.setup.settings.request_timeout;
-        let status = group.instance.replica().status();
+        let status = group.instance.core().status();
         let is_copying = status.progress.iter().any(|progress| {
             let role = status.membership.member(progress.id).map(|member| member.role);
             matches!(role, Some(MemberRole::Learner { promotion: Promotion::Replacing(_) }))

@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, sync::Arc, task::Waker, time::Duration};
 
 use kontiki_log::shared::{GroupId, HostId};
 use kontiki_raft::{
-    AppendEntries, Body, Entry, EntryId, Envelope, Index, Member, MemberRole, Membership, Message,
-    NodeId, Payload, Proposal, Purpose, Role, StoreId, Term, Timestamp, VoteKind,
+    AppendEntries, Body, Entry, EntryId, Envelope, Index, Input, Member, MemberRole, Membership,
+    Message, NodeId, Payload, Proposal, Purpose, Role, StoreId, Term, Timestamp, VoteKind,
 };
 
 use super::{
@@ -16,7 +16,7 @@ use super::{
     snapshot_slots::SnapshotSlots,
 };
 use crate::{
-    Event, Fault,
+    Fault,
     multi::{
         HostEvent, Placement,
         api::{events::Subscribers, handle::AnyRaft},
@@ -122,7 +122,7 @@ impl Group {
         handle: Arc<dyn AnyRaft>,
         files: GroupFiles,
     ) -> Self {
-        let status = instance.replica().status();
+        let status = instance.core().status();
         let (node, membership) = (status.id, Arc::new(status.membership.clone()));
         let mut group = Self {
             id,
@@ -173,7 +173,7 @@ impl Group {
     }
 
     pub(crate) fn is_witness(&self) -> bool {
-        self.instance.replica().is_witness()
+        self.instance.core().is_witness()
     }
 
     /// Reports the exit of a member. This takes effect before the next poll, so that a pre-vote
@@ -190,7 +190,7 @@ impl Group {
 
     /// Whether no membership change is in progress.
     pub(crate) fn is_settled(&self) -> bool {
-        let status = self.instance.replica().status();
+        let status = self.instance.core().status();
         status.membership_at.index <= status.commit_index && !status.membership.is_joint()
     }
 
@@ -246,7 +246,7 @@ impl Group {
             return true;
         }
         if member.store.is_none() {
-            self.instance.handle(now, Event::PeerStore { id: from, store });
+            self.instance.handle(now, Input::PeerStore { id: from, store });
         }
         member.store.is_none()
     }
@@ -267,9 +267,9 @@ impl Group {
             Body::RequestVote(request) if request.kind == VoteKind::PreVote => {
                 self.on_pre_vote(now, from, message, &mut context.peers);
             }
-            _ => self.instance.handle(now, Event::Message { from, message }),
+            _ => self.instance.handle(now, Input::Message { from, message }),
         }
-        context.memory.update(&mut self.memory, self.instance.replica().memory_bytes(), account);
+        context.memory.update(&mut self.memory, self.instance.memory_bytes(), account);
     }
 
     /// Returns `None` for entries that must be dropped for lack of memory. The leader resends them.
@@ -297,7 +297,7 @@ impl Group {
         // wait for it in memory, so a replica accepts them only if the quorum may depend on it.
         let is_other = |voter| voter != self.node && self.is_reachable(voter, &context.peers);
         append.entries.iter().any(frees_space)
-            || append.commit <= self.instance.replica().status().durable_index
+            || append.commit <= self.instance.core().status().durable_index
             || !self.membership.has_quorum(is_other)
     }
 
@@ -313,7 +313,7 @@ impl Group {
         let count = proposals.iter().take_while(|it| allowance.take(it.command.len())).count();
         let rejected = proposals.split_off(count);
         let event =
-            |it| Event::Message { from, message: Message { term, body: Body::Propose(it) } };
+            |it| Input::Message { from, message: Message { term, body: Body::Propose(it) } };
         self.instance.handle(now, event(proposals));
         if !rejected.is_empty() {
             self.instance.control().throttle(true);
@@ -347,7 +347,7 @@ impl Group {
         let _entered = span.enter();
         if self.memory.is_in_transit() {
             self.instance.release_memory();
-            let bytes = self.instance.replica().memory_bytes();
+            let bytes = self.instance.memory_bytes();
             context.memory.update(&mut self.memory, bytes, Account::Shared);
         }
         self.note_upgrades(&context.peers);
@@ -444,14 +444,14 @@ impl Group {
         };
         let Some(message) = dropped else { return };
         if message.body.purpose() == Purpose::Propose {
-            self.instance.handle(now, Event::NotSent(Envelope { to, message }));
+            self.instance.handle(now, Input::NotSent(Envelope { to, message }));
         }
-        self.instance.handle(now, Event::PeerUnreachable { id: to });
+        self.instance.handle(now, Input::PeerUnreachable { id: to });
     }
 
     /// Stops the replica once its removal or the group's deletion is committed.
     fn check_retirement(&mut self) {
-        if let Some(committed) = self.instance.replica().committed_membership()
+        if let Some(committed) = self.instance.committed_membership()
             && self.founding_next_id <= committed.1.next_id
         {
             self.committed = Some(committed);
@@ -466,19 +466,19 @@ impl Group {
 
     /// Updates the host's totals. A group loses its cache while the host is over its memory budget.
     fn charge(&mut self, context: &mut Context) {
-        if context.memory.must_evict(&self.memory, self.instance.replica().memory_bytes()) {
+        if context.memory.must_evict(&self.memory, self.instance.memory_bytes()) {
             self.instance.release_memory();
         }
-        let replica = self.instance.replica();
-        context.memory.update(&mut self.memory, replica.memory_bytes(), Account::Shared);
-        let (quiescent, leaders) = (replica.is_quiescent().into(), self.is_leader().into());
+        let core = self.instance.core();
+        context.memory.update(&mut self.memory, self.instance.memory_bytes(), Account::Shared);
+        let (quiescent, leaders) = (core.is_quiescent().into(), self.is_leader().into());
         let replaying = (self.instance.is_replaying() && self.reported_leader.is_some()).into();
-        let redundancy = replica.redundancy();
+        let redundancy = core.redundancy();
         let usage = Usage {
             running: 1,
             quiescent,
             leaders,
-            witnesses: replica.is_witness().into(),
+            witnesses: core.is_witness().into(),
             degraded: redundancy.is_degraded.into(),
             single_copy_entries: redundancy.single_copy_entries,
             replaying,

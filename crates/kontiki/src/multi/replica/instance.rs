@@ -15,17 +15,17 @@ use kontiki_log::{
     shared::{GroupId, GroupReader},
 };
 use kontiki_raft::{
-    Apply, Bytes, ChangeSet, Envelope, Extension, Index, Membership, NodeId, Session, SoftState,
-    Timestamp,
+    Apply, Bytes, ChangeSet, EntryId, Envelope, Extension, Index, Input, Membership, NodeId,
+    RaftCore, Session, SoftState, Timestamp,
 };
 use tokio::sync::watch;
 use tracing::Span;
 
 use super::snapshot_slots::{Capture, CaptureStep, SnapshotSlot};
 use crate::{
-    AppliedHash, Clock, Event, Fault, NodeIdentity, Replica, SnapshotTransfer, StateMachine,
+    AppliedHash, Clock, Fault, NodeIdentity, SnapshotTransfer, StateMachine,
     machine::snapshots::{self, Frozen},
-    multi::{Job, Pool, engine::Input},
+    multi::{Job, Pool, engine},
     node_logic::{
         Allowance, Applier, ApplyEvent, ApplyJob, Control, LogEvent, LogJob, PurgeUrgency,
         StoredRead, discard_diverged, remove_fallback, remove_snapshots_upto,
@@ -50,14 +50,14 @@ const SPACE_INTERVAL: Duration = Duration::from_secs(1);
 /// Tells the engine when it is dropped, which means that nothing uses the replica's data any more.
 pub(crate) struct Occupancy {
     pub(crate) group: GroupId,
-    pub(in crate::multi) inbox: Mailbox<Input>,
+    pub(in crate::multi) inbox: Mailbox<engine::Input>,
     /// The span of the replica's log events.
     pub(crate) span: Span,
 }
 
 impl Drop for Occupancy {
     fn drop(&mut self) {
-        self.inbox.push(Input::Released(self.group));
+        self.inbox.push(engine::Input::Released(self.group));
     }
 }
 
@@ -126,14 +126,18 @@ pub(crate) enum TransferOrder {
 
 /// A [`TypedInstance`] of any state machine.
 pub(crate) trait Instance: Send {
-    fn replica(&self) -> &Replica;
+    fn core(&self) -> &RaftCore;
+    /// The size of the commands and entries in memory.
+    fn memory_bytes(&self) -> usize;
+    /// The latest committed membership that was dispatched to the state machine, if known.
+    fn committed_membership(&self) -> Option<(EntryId, Arc<Membership>)>;
     fn soft_state(&self) -> SoftState;
     fn has_requests(&self) -> bool;
     fn is_replaying(&self) -> bool;
     /// Whether the state machine is running while local callers are waiting.
     fn is_responding(&self) -> bool;
     fn control(&mut self) -> Control<'_>;
-    fn handle(&mut self, now: Timestamp, event: Event);
+    fn handle(&mut self, now: Timestamp, input: Input);
     /// Proposes a change whose outcome no caller waits for.
     fn change_membership(&mut self, now: Timestamp, change: ChangeSet);
     fn on_log(&mut self, now: Timestamp, event: LogEvent);
@@ -346,8 +350,16 @@ fn reporting<S: StateMachine, T: Into<WorkerEvent<S::Response>>>(
 }
 
 impl<S: StateMachine> Instance for TypedInstance<S> {
-    fn replica(&self) -> &Replica {
-        self.driver.node.replica()
+    fn core(&self) -> &RaftCore {
+        self.driver.node.core()
+    }
+
+    fn memory_bytes(&self) -> usize {
+        self.driver.node.memory_bytes()
+    }
+
+    fn committed_membership(&self) -> Option<(EntryId, Arc<Membership>)> {
+        self.driver.node.committed_membership()
     }
 
     fn soft_state(&self) -> SoftState {
@@ -370,13 +382,13 @@ impl<S: StateMachine> Instance for TypedInstance<S> {
         self.driver.node.control()
     }
 
-    fn handle(&mut self, now: Timestamp, event: Event) {
-        self.driver.node.handle(now, event);
+    fn handle(&mut self, now: Timestamp, input: Input) {
+        self.driver.node.handle(now, input);
     }
 
     fn change_membership(&mut self, now: Timestamp, change: ChangeSet) {
-        let event = |id, deadline| Event::ChangeMembership { id, change, deadline };
-        self.driver.node.ask(now, Waiter::Detached, event);
+        let deadline = now + self.driver.node.request_timeout();
+        self.driver.node.change_membership(now, Waiter::Detached, change, deadline);
     }
 
     fn on_log(&mut self, now: Timestamp, event: LogEvent) {
@@ -443,7 +455,7 @@ impl<S: StateMachine> Instance for TypedInstance<S> {
         let mut shared = Shared { queue, capture, returned, files, outputs };
         let now = driver.turn(&mut shared, |driver, now| {
             if is_news {
-                driver.node.handle(now, Event::StorageSpace { is_full });
+                driver.node.handle(now, Input::StorageSpace { is_full });
             }
         });
         self.driver.measure(now, 0, 0);

@@ -14,11 +14,10 @@ use std::{
 };
 
 use kontiki_log::shared::{GroupId, HostId};
-use kontiki_raft::{Body, Message, NodeId, Term, Timestamp};
+use kontiki_raft::{Body, Input, Message, NodeId, Term, Timestamp};
 
 use super::group::{Context, Group};
 use crate::{
-    Event,
     multi::net::{
         peers::Peers,
         wire::{GroupMessage, Offer},
@@ -83,7 +82,7 @@ impl Quiescence {
 
 impl Group {
     pub(crate) fn is_quiescent(&self) -> bool {
-        self.instance.replica().is_quiescent()
+        self.instance.core().is_quiescent()
     }
 
     /// Whether the replica has quiesced because it found no leader.
@@ -134,9 +133,9 @@ impl Group {
         peers: &mut Peers,
     ) {
         let relies_on_leader = self.is_quiescent() && self.quiescence.leader.is_some();
-        self.instance.handle(now, Event::Message { from, message });
+        self.instance.handle(now, Input::Message { from, message });
         let Some((leader, term)) = self.quiescence.acknowledged else { return };
-        let soft_state = self.instance.replica().status().soft_state;
+        let soft_state = self.instance.core().status().soft_state;
         if leader == from || (soft_state.term, soft_state.leader) != (term, Some(leader)) {
             return;
         }
@@ -164,7 +163,7 @@ impl Group {
         if relied && self.is_quiescent() {
             self.instance.control().quiesce(Timestamp(0));
             self.instance.control().wake(now);
-            self.instance.handle(now, Event::PeerUnreachable { id: leader });
+            self.instance.handle(now, Input::PeerUnreachable { id: leader });
         }
     }
 
@@ -215,9 +214,7 @@ impl Group {
             self.probe(now, context);
         }
         let is_quiescent = self.is_quiescent();
-        if is_quiescent
-            && (!self.quiescence.was_quiescent || 0 < self.instance.replica().memory_bytes())
-        {
+        if is_quiescent && (!self.quiescence.was_quiescent || 0 < self.instance.memory_bytes()) {
             self.instance.release_memory();
         }
         self.quiescence.was_quiescent = is_quiescent;
@@ -243,7 +240,7 @@ impl Group {
     /// The leader's side of the protocol.
     fn offer(&mut self, now: Timestamp, has_sent_append: bool, context: &mut Context) {
         let peers = &mut context.peers;
-        let idle_at = self.instance.replica().core().idle_at(|id| self.is_reachable(id, peers));
+        let idle_at = self.instance.core().idle_at(|id| self.is_reachable(id, peers));
         let Some(last) = idle_at.filter(|_| context.is_quiescence_enabled) else {
             self.quiescence.offering = None;
             if self.is_quiescent() {
@@ -285,7 +282,7 @@ impl Group {
         let Some((from, offer)) = self.quiescence.received.take() else { return };
         let soft_state = self.instance.soft_state();
         let is_current = (soft_state.term, soft_state.leader) == (offer.term, Some(from))
-            && self.instance.replica().core().idle_at(|_| true) == Some(offer.last);
+            && self.instance.core().idle_at(|_| true) == Some(offer.last);
         if is_current
             && context.is_quiescence_enabled
             && let Some(host) = self.host_of(from)

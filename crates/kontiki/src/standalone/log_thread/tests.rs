@@ -4,13 +4,13 @@ use std::{ops::RangeInclusive, sync::mpsc};
 
 use kontiki_log::LogError;
 use kontiki_raft::{
-    AppendEntries, Body, Bytes, Config, Entry, HardState, Index, LogWrite, Membership, Message,
-    NodeId, Payload, Recovered, RequestVote, Round, Session, Term, Timestamp, VoteKind,
+    AppendEntries, Body, Bytes, Config, Effects, Entry, HardState, Index, Input, LogWrite,
+    Membership, Message, NodeId, Outbound, Payload, Proposal, ProposalId, RaftCore, Recovered,
+    RequestVote, Round, Session, Term, Timestamp, VoteKind,
 };
 use tokio::sync::mpsc::unbounded_channel;
 
 use super::*;
-use crate::{Action, Event, Replica, RequestId};
 
 /// A log that counts writes and syncs. Sync number `fails_at` fails. Writes fail with a full disk
 /// until `purges_needed` purges have run.
@@ -58,46 +58,44 @@ impl LogWriter for Counts {
 
 /// Returns a single-node leader and `count` pending writes: its no-op entry, then one command per
 /// write. Its term and vote are already durable.
-fn writes(count: u64) -> (Replica, Vec<LogWrite>) {
+fn writes(count: u64) -> (RaftCore, Vec<LogWrite>) {
     let genesis = Membership::of_voters([(NodeId(1), "n1")]);
     let recovered = Recovered {
         memberships: vec![(EntryId::ZERO, genesis.into())],
         is_pristine: true,
         ..Recovered::default()
     };
-    let mut replica = Replica::new(Config::new(NodeId(1), 1), recovered, Timestamp(0)).unwrap();
+    let mut core = RaftCore::new(Config::new(NodeId(1), 1), recovered, Timestamp(0)).unwrap();
     let mut writes = Vec::new();
-    let (mut now, mut actions) = (Timestamp(0), Vec::new());
+    let mut now = Timestamp(0);
+    let mut effects = Effects::default();
     let mut is_leader = false;
     for id in 0.. {
         if writes.len() == usize::try_from(count).unwrap() {
             break;
         }
         assert!(id < 100, "it does not write");
-        now = replica.next_deadline().unwrap_or(now).max(now);
-        replica.handle(now, Event::Timeout);
+        now = core.next_deadline().unwrap_or(now).max(now);
+        core.step(now, Input::Timeout);
         if is_leader {
-            let (id, command) = (RequestId(id), Bytes::from_static(b"x"));
-            let deadline = Timestamp(u64::MAX);
-            let is_session = false;
-            replica.handle(now, Event::Propose { id, command, is_session, deadline });
+            let command = Bytes::from_static(b"x");
+            let proposal = Proposal { id: ProposalId(id), command, is_session: false };
+            core.step(now, Input::Propose(vec![proposal]));
         }
-        replica.poll(now, &mut actions);
-        for action in actions.drain(..) {
-            match action {
-                // The term and vote must be durable before the node becomes the leader.
-                Action::Write(write) if write.batch.entries.is_empty() => {
-                    replica.handle(now, Event::Persisted(write.ticket));
-                }
-                Action::Write(write) => {
-                    is_leader = true;
-                    writes.push(write);
-                }
-                _ => {}
+        core.poll(now, &mut effects);
+        match effects.write.take() {
+            // The term and vote must be durable before the node becomes the leader.
+            Some(write) if write.batch.entries.is_empty() => {
+                core.step(now, Input::Persisted(write.ticket));
             }
+            Some(write) => {
+                is_leader = true;
+                writes.push(write);
+            }
+            None => {}
         }
     }
-    (replica, writes)
+    (core, writes)
 }
 
 fn log_loop(
@@ -157,7 +155,7 @@ fn the_end_is_recorded_once_after_an_idle_second() {
 
 #[test]
 fn one_sync_covers_all_queued_writes() {
-    let (mut replica, writes) = writes(10);
+    let (mut core, writes) = writes(10);
     let log = Counts::default();
     let mut events = run(&log, writes.into_iter().map(LogJob::Write));
     assert_eq!(log.get(), (10, 1));
@@ -165,8 +163,8 @@ fn one_sync_covers_all_queued_writes() {
     let Some(LogEvent::Persisted { ticket, last: Some(Index(10)) }) = events.pop() else {
         panic!("it did not fail")
     };
-    replica.handle(Timestamp(0), Event::Persisted(ticket));
-    assert_eq!(replica.status().durable_index, Index(10), "the ticket stands for all");
+    core.step(Timestamp(0), Input::Persisted(ticket));
+    assert_eq!(core.status().durable_index, Index(10), "the ticket stands for all");
 }
 
 /// Pitfall D4.
@@ -253,7 +251,7 @@ impl LogWriter for SmallLog {
 
 #[test]
 fn a_backlog_that_exceeds_the_free_space_is_written_in_parts() {
-    let (mut replica, writes) = writes(10);
+    let (mut core, writes) = writes(10);
     let mut worker = LogWorker::new(SmallLog::default());
     writes.into_iter().for_each(|write| worker.add(LogJob::Write(write)));
     let (mut events, mut space) = (Vec::new(), Vec::new());
@@ -262,8 +260,8 @@ fn a_backlog_that_exceeds_the_free_space_is_written_in_parts() {
         for event in events.drain(..) {
             match event {
                 LogEvent::Persisted { ticket, last: Some(last) } => {
-                    replica.handle(Timestamp(0), Event::Persisted(ticket));
-                    assert_eq!(replica.status().durable_index, last);
+                    core.step(Timestamp(0), Input::Persisted(ticket));
+                    assert_eq!(core.status().durable_index, last);
                     worker.add(LogJob::Purge(EntryId::new(1, last.get())));
                 }
                 LogEvent::Space { is_full } => space.push(is_full),
@@ -271,7 +269,7 @@ fn a_backlog_that_exceeds_the_free_space_is_written_in_parts() {
             }
         }
     }
-    assert_eq!(replica.status().durable_index, Index(10));
+    assert_eq!(core.status().durable_index, Index(10));
     assert_eq!(space, [true, false], "the disk counts as full until the backlog is written");
 }
 
@@ -315,14 +313,14 @@ impl LogWriter for Keeps {
 }
 
 /// A follower votes in term 1, receives an entry of that term, and votes in term 2: three writes.
-fn votes_and_entries() -> (Replica, Vec<LogWrite>) {
+fn votes_and_entries() -> (RaftCore, Vec<LogWrite>) {
     let voters = [(NodeId(1), "a"), (NodeId(2), "b"), (NodeId(3), "c")];
     let recovered = Recovered {
         memberships: vec![(EntryId::ZERO, Membership::of_voters(voters).into())],
         is_pristine: true,
         ..Recovered::default()
     };
-    let mut replica = Replica::new(Config::new(NodeId(1), 1), recovered, Timestamp(0)).unwrap();
+    let mut core = RaftCore::new(Config::new(NodeId(1), 1), recovered, Timestamp(0)).unwrap();
     let first = EntryId::new(1, 1);
     let vote = |term, last| {
         Body::RequestVote(RequestVote { kind: VoteKind::Vote, for_term: Term(term), last })
@@ -344,16 +342,13 @@ fn votes_and_entries() -> (Replica, Vec<LogWrite>) {
         (Timestamp(0), 2, 1, append),
         (late, 3, 2, vote(2, first)),
     ] {
-        let mut actions = Vec::new();
+        let mut effects = Effects::default();
         let message = Message { term: Term(term), body };
-        replica.handle(now, Event::Message { from: NodeId(from), message });
-        replica.poll(now, &mut actions);
-        writes.extend(actions.into_iter().filter_map(|action| match action {
-            Action::Write(write) => Some(write),
-            _ => None,
-        }));
+        core.step(now, Input::Message { from: NodeId(from), message });
+        core.poll(now, &mut effects);
+        writes.extend(effects.write);
     }
-    (replica, writes)
+    (core, writes)
 }
 
 /// Pitfall B8. The order is independent of batching and of retries on a full disk.
@@ -418,7 +413,7 @@ fn a_vote_is_persisted_while_entries_wait_for_disk_space() {
 }
 
 fn vote_on_a_full_disk(is_late: bool) {
-    let (mut replica, mut writes) = votes_and_entries();
+    let (mut core, mut writes) = votes_and_entries();
     let mut worker = LogWorker::new(Full { is_late, ..Full::default() });
     let vote = writes.pop().unwrap();
     let mut events = Vec::new();
@@ -434,16 +429,17 @@ fn vote_on_a_full_disk(is_late: bool) {
         panic!("the vote is durable: {events:?}")
     };
 
-    let (now, mut actions) = (Timestamp(10_000_000_000), Vec::new());
-    replica.handle(now, Event::Persisted(ticket));
-    replica.poll(now, &mut actions);
-    let is_vote = |action: &Action| {
-        let Action::Send(envelope) = action else { return false };
+    let now = Timestamp(10_000_000_000);
+    let mut effects = Effects::default();
+    core.step(now, Input::Persisted(ticket));
+    core.poll(now, &mut effects);
+    let is_vote = |outbound: &Outbound| {
+        let Outbound::Send(envelope) = outbound else { return false };
         let body = &envelope.message.body;
         envelope.to == NodeId(3) && matches!(body, Body::RequestVoteReply(reply) if reply.granted)
     };
-    assert!(actions.iter().any(is_vote), "{actions:?}");
-    assert_eq!(replica.status().durable_index, Index(0), "the entry waits");
+    assert!(effects.messages.iter().any(is_vote), "{effects:?}");
+    assert_eq!(core.status().durable_index, Index(0), "the entry waits");
 }
 
 /// A log that cannot persist a corruption marker until `has_space` is set.

@@ -93,7 +93,7 @@ impl<S: StateMachine> Ready<S> {
         };
         let OpenedNode { node, applier } =
             stored.open(start, options, clock.now()).map_err(StartError::Restore)?;
-        guard.publish(Summary::of(node.replica()));
+        guard.publish(Summary::of(node.core()));
         let links = transport
             .start(local, inbox.clone())
             .await

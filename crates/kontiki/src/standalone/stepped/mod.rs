@@ -14,14 +14,14 @@ use std::{
 };
 
 use kontiki_raft::{
-    Bytes, Extension, Health, NodeId, Redundancy, RestoreError, Status, Term, Timestamp,
+    Bytes, Extension, Health, Input, NodeId, RaftCore, Redundancy, RestoreError, Status, Term,
+    Timestamp,
 };
 
 use crate::{
-    Applied, AppliedHash, BoxFuture, Clock, Event, Fault, NodeIdentity, ProposeError, Raft,
-    Replica, RequestId, StateMachine,
+    Applied, AppliedHash, BoxFuture, Clock, Fault, NodeIdentity, ProposeError, Raft, StateMachine,
     node_logic::{
-        ApplierParts, Comparison, LogEvent, Reply, Start,
+        ApplierParts, Comparison, LogEvent, Reply, RequestId, Start,
         lifecycle::open::{OpenOptions, OpenedNode, StoredNode},
     },
     runtime::{
@@ -163,22 +163,22 @@ impl<S: StateMachine> SteppedNode<S> {
         self.driver.turn(resources, |_, _| {});
     }
 
-    /// Delivers an event by the path that it takes in a running node.
-    pub fn handle(&mut self, now: Timestamp, event: Event) {
-        let notice = match event {
-            Event::Message { from, message } => {
+    /// Delivers an input by the path that it takes in a running node.
+    pub fn handle(&mut self, now: Timestamp, input: Input) {
+        let notice = match input {
+            Input::Message { from, message } => {
                 return self.driver.on_message(now, Delivery { from, message, _permit: None });
             }
-            Event::Purged { upto } => return self.on_worker(now, LogEvent::Purged { upto }),
-            Event::StorageSpace { is_full } => {
+            Input::Purged { upto } => return self.on_worker(now, LogEvent::Purged { upto }),
+            Input::StorageSpace { is_full } => {
                 return self.on_worker(now, LogEvent::Space { is_full });
             }
-            Event::PeerUnreachable { id } => Notice::Unreachable(id),
-            Event::NotSent(envelope) => Notice::NotSent(envelope),
-            Event::SnapshotReceived { from, meta } => Notice::SnapshotReceived { from, meta },
-            Event::SnapshotSent { to, session, sent } => Notice::SnapshotSent { to, session, sent },
-            Event::PeerStore { id, store } => Notice::PeerStore { id, store },
-            event => return self.driver.node.handle(now, event),
+            Input::PeerUnreachable { id } => Notice::Unreachable(id),
+            Input::NotSent(envelope) => Notice::NotSent(envelope),
+            Input::SnapshotReceived { from, meta } => Notice::SnapshotReceived { from, meta },
+            Input::SnapshotSent { to, session, sent } => Notice::SnapshotSent { to, session, sent },
+            Input::PeerStore { id, store } => Notice::PeerStore { id, store },
+            input => return self.driver.node.handle(now, input),
         };
         self.driver.on_notice(now, notice);
     }
@@ -195,7 +195,7 @@ impl<S: StateMachine> SteppedNode<S> {
 
     /// Returns [`Status::health`](crate::Status::health).
     pub fn health(&self) -> Option<Health> {
-        self.driver.node.replica().core().health()
+        self.driver.node.core().health()
     }
 
     /// Delivers evidence that a peer's process has exited.
@@ -220,7 +220,7 @@ impl<S: StateMachine> SteppedNode<S> {
 
     /// Returns [`Status::awaited_founders`](crate::Status::awaited_founders).
     pub fn awaited_founders(&self) -> &[NodeId] {
-        self.driver.node.replica().core().awaited_founders()
+        self.driver.node.core().awaited_founders()
     }
 
     /// Makes the node act as if its settings listed only itself.
@@ -243,14 +243,14 @@ impl<S: StateMachine> SteppedNode<S> {
         self.driver.node.status()
     }
 
-    /// Returns the replica, which the identity rules observe.
-    pub fn replica(&self) -> &Replica {
-        self.driver.node.replica()
+    /// Returns the core, which the identity rules observe.
+    pub fn core(&self) -> &RaftCore {
+        self.driver.node.core()
     }
 
     /// Returns the state of a cluster with a witness.
     pub fn redundancy(&self) -> Redundancy {
-        self.driver.node.replica().redundancy()
+        self.driver.node.core().redundancy()
     }
 
     /// Returns the divergence detector.

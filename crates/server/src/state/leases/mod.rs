@@ -311,7 +311,7 @@ impl LeaseClock {
 #[cfg(test)]
 mod tests {
     use kontiki::{
-        Config, Membership, NodeId, NodeIdentity, Recovered, Replica, StoreId, Timestamp,
+        Config, Membership, NodeId, NodeIdentity, Recovered, StoreId, Timestamp, unstable::RaftCore,
     };
     use kontiki_store::{StoreCommand, StoreOptions};
     use tokio::time;
@@ -323,9 +323,9 @@ mod tests {
         let members = Membership::of_voters([(NodeId(1), "n1"), (NodeId(2), "n2")]);
         let memberships = vec![(EntryId::ZERO, members.into())];
         let recovered = Recovered { memberships, is_pristine: true, ..Recovered::default() };
-        let replica = Replica::new(Config::new(NodeId(1), 1), recovered, Timestamp(0)).unwrap();
+        let core = RaftCore::new(Config::new(NodeId(1), 1), recovered, Timestamp(0)).unwrap();
         let identity = NodeIdentity { id: NodeId(1), cluster: 1, store: StoreId(1) };
-        let mut status = Status::new(identity, Timestamp(0), replica.status());
+        let mut status = Status::new(identity, Timestamp(0), core.status());
         status.soft_state.leader = Some(NodeId(2));
         status
     }

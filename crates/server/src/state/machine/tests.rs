@@ -2,7 +2,9 @@
 
 use std::io::{ErrorKind, Read as _};
 
-use kontiki::{Config, HardState, NodeIdentity, RealDisk, Recovered, Replica, StoreId, Timestamp};
+use kontiki::{
+    Config, HardState, NodeIdentity, RealDisk, Recovered, StoreId, Timestamp, unstable::RaftCore,
+};
 use kontiki_store::{PutRequest, Request, StoreOptions};
 use tempfile::TempDir;
 
@@ -49,9 +51,11 @@ fn start(machine: &KvMachine, memberships: &[(u64, Membership)], commit: u64) {
         memberships: [(EntryId::ZERO, Arc::new(with_me()))].into_iter().chain(later).collect(),
         ..Recovered::default()
     };
-    let replica = Replica::restore(Config::new(ME, 0), recovered, true, Timestamp(0)).unwrap();
+    let mut config = Config::new(ME, 0);
+    config.has_had_peers = true;
+    let core = RaftCore::new(config, recovered, Timestamp(0)).unwrap();
     let identity = NodeIdentity { id: ME, cluster: 7, store: StoreId(1) };
-    let status = Status::new(identity, Timestamp(0), replica.status());
+    let status = Status::new(identity, Timestamp(0), core.status());
     machine.on_node_started(ME, identity.cluster, &status);
 }
 

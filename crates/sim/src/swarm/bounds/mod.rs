@@ -197,14 +197,13 @@ impl Play {
             setup.log.spares = LogOptions::default().spares;
         }
         // Scale windows and queues to a thousandth of their production sizes.
-        setup.config = Config {
-            append_bytes_max: 4 * 1024,
-            inflight_bytes_max: 64 * 1024,
-            log_keep_bytes: 4 << 20,
-            log_bytes_max: 16 << 20,
-            clock_drift_ppm_max: setup.config.clock_drift_ppm_max,
-            ..Config::new(NodeId(1), 0)
-        };
+        let mut config = Config::new(NodeId(1), 0);
+        config.append_bytes_max = 4 * 1024;
+        config.inflight_bytes_max = 64 * 1024;
+        config.log_keep_bytes = 4 << 20;
+        config.log_bytes_max = 16 << 20;
+        config.clock_drift_ppm_max = setup.config.clock_drift_ppm_max;
+        setup.config = config;
         if has_short_log {
             (setup.config.log_keep_bytes, setup.config.log_bytes_max) = (1_000, 4_000);
             setup.config.purge_entries_min = 1;

@@ -3,8 +3,8 @@
 use std::{mem, ops::RangeInclusive, sync::Mutex};
 
 use kontiki::{
-    Fault, LogFailure, LogReader, RequestId, StateMachine as _,
-    unstable::{ApplyEvent, ApplyJob, Frozen, WorkerEvent},
+    Fault, LogFailure, LogReader, StateMachine as _,
+    unstable::{ApplyEvent, ApplyJob, Frozen, RequestId, WorkerEvent},
     with_causes,
 };
 use kontiki_raft::{Apply, Entry, Index, NodeId, Payload, SnapshotMeta};

@@ -2,13 +2,10 @@
 
 use std::{mem, time::Duration};
 
-use kontiki::{
-    Event,
-    unstable::{
-        FULL_RETRY, LogEvent, LogJob, LogNext, StoredRead, UPKEEP_RETRY, UpkeepNext, WorkerEvent,
-    },
+use kontiki::unstable::{
+    FULL_RETRY, LogEvent, LogJob, LogNext, StoredRead, UPKEEP_RETRY, UpkeepNext, WorkerEvent,
 };
-use kontiki_raft::{EntryId, NodeId, Timestamp};
+use kontiki_raft::{EntryId, Input, NodeId, Timestamp};
 
 use crate::{
     check::watched_log::Done,
@@ -130,7 +127,7 @@ impl World {
         let now = self.now;
         let process = self.process(id)?;
         if let WorkerEvent::Log(LogEvent::Purged { upto }) = event {
-            let (incarnation, event) = (process.incarnation, Event::Purged { upto });
+            let (incarnation, event) = (process.incarnation, Input::Purged { upto });
             self.schedule(now + nanos(PURGE_DELAY), id, NodeEvent::Event { incarnation, event });
         } else {
             process.node.on_worker(process.clock.at(now), event);

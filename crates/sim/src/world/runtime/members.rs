@@ -2,8 +2,7 @@
 
 use std::sync::Arc;
 
-use kontiki::Event;
-use kontiki_raft::{EntryId, Membership, NodeId, Role, StoreId};
+use kontiki_raft::{EntryId, Input, Membership, NodeId, Role, StoreId};
 
 use crate::{
     report::trace::Note,
@@ -23,7 +22,7 @@ impl World {
         self.nodes[place(id)].has_had_peers = true;
         let process = self.process(id)?;
         if has_stores && process.met.insert(from, store) != Some(store) {
-            self.handle(id, Event::PeerStore { id: from, store })?;
+            self.handle(id, Input::PeerStore { id: from, store })?;
         }
         Ok(true)
     }

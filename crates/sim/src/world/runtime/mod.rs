@@ -20,10 +20,10 @@ mod start;
 use std::time::Duration;
 
 use kontiki::{
-    Event, Fault,
+    Fault,
     unstable::{ApplyJob, LogJob, remove_fallback, remove_snapshots_upto},
 };
-use kontiki_raft::{Body, Bytes, Envelope, LogWrite, Message, NodeId, Purpose, Role};
+use kontiki_raft::{Body, Bytes, Envelope, Input, LogWrite, Message, NodeId, Purpose, Role};
 
 use crate::{
     check::model::command_of,
@@ -176,7 +176,7 @@ impl World {
         self.handle_message(id, from, envelope.message)
     }
 
-    pub(crate) fn handle(&mut self, id: NodeId, event: Event) -> Checked {
+    pub(crate) fn handle(&mut self, id: NodeId, event: Input) -> Checked {
         let now = self.now;
         let process = self.process(id)?;
         process.node.handle(process.clock.at(now), event);
@@ -191,7 +191,7 @@ impl World {
         let is_forwarded = matches!(message.body.purpose(), Purpose::Propose | Purpose::Ask);
         let is_foreign =
             is_forwarded && self.process(id)?.node.status().membership.member(from).is_none();
-        self.handle(id, Event::Message { from, message })?;
+        self.handle(id, Input::Message { from, message })?;
         let state = self.process(id)?.node.status().soft_state;
         if !is_vote && !is_foreign && state.term < term && state.role != Role::Stopped {
             return Err(format!(
@@ -415,7 +415,7 @@ impl World {
         let count = self.count(id);
         if self.dice.chance(self.setup.given_back, Stream::Unreachable, id.get(), count) {
             let delay = self.small_delay(id, Stream::Unreachable);
-            let (incarnation, event) = (self.incarnation(id), Event::NotSent(envelope.clone()));
+            let (incarnation, event) = (self.incarnation(id), Input::NotSent(envelope.clone()));
             self.given_back += 1;
             self.schedule(self.now + delay, id, NodeEvent::Event { incarnation, event });
         }

@@ -6,8 +6,7 @@
 use std::time::Duration;
 
 use kontiki::{
-    Event, Reception, SnapshotSink, SnapshotSource, SnapshotStore, SnapshotTransfer,
-    StateMachine as _,
+    Reception, SnapshotSink, SnapshotSource, SnapshotStore, SnapshotTransfer, StateMachine as _,
     unstable::{
         DirSnapshots, Frozen,
         transfer::{
@@ -17,7 +16,7 @@ use kontiki::{
     },
 };
 use kontiki_log::SnapshotFileWriter;
-use kontiki_raft::{EntryId, Index, NodeId, Session, SnapshotMeta, Term};
+use kontiki_raft::{EntryId, Index, Input, NodeId, Session, SnapshotMeta, Term};
 
 use crate::{
     kernel::{Stream, nanos},
@@ -313,7 +312,7 @@ impl World {
         sent: Option<EntryId>,
     ) -> Checked {
         let incarnation = self.process(id)?.incarnation;
-        let event = Event::SnapshotSent { to, session, sent };
+        let event = Input::SnapshotSent { to, session, sent };
         self.schedule(self.now, id, NodeEvent::Event { incarnation, event });
         Ok(())
     }
@@ -570,7 +569,7 @@ impl World {
         meta: SnapshotMeta,
     ) -> Checked {
         self.note(Note::SnapshotReceived { node: id, from, last: meta.last });
-        self.handle(id, Event::SnapshotReceived { from, meta })?;
+        self.handle(id, Input::SnapshotReceived { from, meta })?;
         self.send_final_frame(id, from, number, Ok(()));
         Ok(())
     }

@@ -201,12 +201,11 @@ impl World {
 
     fn config_of(&self, id: NodeId, count: u64) -> Config {
         let priority = if self.setup.has_priorities { id.get() % 3 } else { 0 };
-        Config {
-            id,
-            seed: self.dice.roll(Stream::Process, !id.get(), count),
-            priority: u8::try_from(priority).unwrap_or(0),
-            ..self.setup.config.clone()
-        }
+        let mut config = self.setup.config.clone();
+        config.id = id;
+        config.seed = self.dice.roll(Stream::Process, !id.get(), count);
+        config.priority = u8::try_from(priority).unwrap_or(0);
+        config
     }
 
     /// Opens the state machine. Returns `None` if the disk is full.

@@ -12,11 +12,12 @@ use std::{
 };
 
 use kontiki::{
-    Config, Event, Index, MemoryDisk, NodeId, Raft, SnapshotTransfer, Timestamp,
+    Config, Index, MemoryDisk, NodeId, Raft, SnapshotTransfer, Timestamp,
     db::Database as _,
     remote::{Client, Connection, RequestOf, ResponseOf},
 };
 use kontiki_log::Receiving;
+use kontiki_raft::Input;
 use kontiki_sim::{Dice, Draws, Stream};
 use kontiki_sqlite::Sqlite;
 use tempfile::TempDir;
@@ -272,7 +273,7 @@ impl<A: App> World<A> {
             Packet::Message(envelope) => {
                 self.reach(sender, envelope.to)?
                     .node
-                    .handle(now, Event::Message { from, message: envelope.message });
+                    .handle(now, Input::Message { from, message: envelope.message });
             }
             Packet::Extension(to, extension) => {
                 self.reach(sender, to)?.node.on_extension(now, from, extension);
@@ -289,7 +290,7 @@ impl<A: App> World<A> {
                 self.processes
                     .get_mut(&sender)?
                     .node
-                    .handle(now, Event::SnapshotSent { to, session, sent });
+                    .handle(now, Input::SnapshotSent { to, session, sent });
             }
         }
         Some(())
@@ -307,7 +308,7 @@ impl<A: App> World<A> {
             file.finish().unwrap();
         }
         let meta = source.info().meta.clone();
-        receiver.node.handle(now, Event::SnapshotReceived { from: NodeId(from), meta });
+        receiver.node.handle(now, Input::SnapshotReceived { from: NodeId(from), meta });
         self.snapshots += 1;
         Some(())
     }
