@@ -252,6 +252,8 @@ impl<E: Extension> Builder<E> {
             Some(_) => CONFIRMATION_WAIT,
             None => MIGRATION_WAIT,
         };
+        // The cluster would run a script with a misspelled name in double quotes.
+        let resume = machine.postpone_migrations();
         let node = self.settings.clone().node(machine);
         let node = match initial {
             Initial::Empty => node.before_founding(check),
@@ -262,7 +264,7 @@ impl<E: Extension> Builder<E> {
             failure.get().cloned().map_or_else(|| Error::Start(error.into()), Error::from)
         })?;
         let db = connect(raft);
-        if let Err(error) = settle(&db.link, &self.settings, wait).await {
+        if let Err(error) = settle(&db.link, &self.settings, wait, resume).await {
             drop(db.shutdown().await); // `error` has the cause
             return Err(error);
         }
@@ -284,11 +286,13 @@ impl<E: Extension> Builder<E> {
     }
 }
 
-/// Waits briefly until the node has its schema, and checks the migrations that it has received.
+/// Checks the pending scripts, lets them `resume`, and waits briefly for them. Also checks the migrations
+/// that the node has received.
 async fn settle<E: Extension>(
     node: &Local<E>,
     settings: &Settings,
     confirmation_wait: Duration,
+    resume: impl FnOnce(),
 ) -> Result<(), Error> {
     let started = Instant::now();
     let scripts = settings.scripts.clone();
@@ -318,6 +322,7 @@ async fn settle<E: Extension>(
         if let Some(mistake) = settings.find_mistake(schema).await? {
             return Err(mistake.into());
         }
+        resume();
         timeout_at(started + MIGRATION_WAIT, migrated).await.unwrap_or(Ok(()))
     };
     tokio::select! {

@@ -17,7 +17,7 @@ use std::{
     collections::BTreeSet,
     io,
     sync::{
-        Mutex,
+        Arc, Mutex,
         atomic::{AtomicBool, Ordering},
     },
     time::UNIX_EPOCH,
@@ -183,6 +183,16 @@ impl Shared {
 impl Adapter for Shared {
     fn space_probe(&self) -> Option<SpaceProbe> {
         Some(self.space.clone())
+    }
+}
+
+impl<A, D> Persistent<A, D> {
+    /// Offers no migration of an existing schema until the returned function is called.
+    #[doc(hidden)] // public for `kontiki-sqlite`
+    pub fn postpone_migrations(&self) -> impl FnOnce() + Send + use<A, D> {
+        let shared = Arc::clone(&self.shared);
+        shared.with(|coordinator| coordinator.upgrade.is_postponed = true);
+        move || shared.update(|coordinator| coordinator.upgrade.is_postponed = false)
     }
 }
 

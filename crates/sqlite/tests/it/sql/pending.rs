@@ -1,9 +1,13 @@
 //! Statements that are sent while a migration is pending.
 
-use std::time::Duration;
+use std::{
+    sync::{Arc, Condvar, Mutex},
+    time::Duration,
+};
 
 use kontiki_sqlite::{
     Db,
+    rusqlite::functions::FunctionFlags,
     sql::{Batch, Transaction},
 };
 use tokio::time::timeout;
@@ -183,4 +187,27 @@ async fn a_pending_script_takes_no_unknown_name_for_a_string() {
     }
     let db = site.node(0).migrations([FIRST, old, SECOND, PURGE]).start().await.unwrap();
     assert_eq!((count(&db).await, db.raft().database_status().version), (4, 4));
+}
+
+#[tokio::test]
+async fn a_pending_script_does_not_run_while_it_is_checked() {
+    let (site, db) = single(FIRST).await;
+    db.shutdown().await.unwrap();
+    let script = format!("{PURGE}; SELECT counted()");
+    let runs = Arc::new((Mutex::new(0), Condvar::new()));
+    let node = site.node(0).migrations([FIRST, &script]).connection(move |db| {
+        // The check is in memory. It leaves the time for a trial and a commit.
+        if db.path() == Some("") {
+            let (count, patience) = (runs.0.lock().unwrap(), Duration::from_millis(500));
+            drop(runs.1.wait_timeout_while(count, patience, |count| *count < 2));
+        }
+        let runs = Arc::clone(&runs);
+        db.create_scalar_function("counted", 0, FunctionFlags::SQLITE_UTF8, move |_| {
+            *runs.0.lock().unwrap() += 1;
+            runs.1.notify_all();
+            Ok(0)
+        })
+    });
+    assert_fails(node.start().await, "no such column: deleted_at");
+    assert_eq!(count(&site.node(0).migrations([FIRST]).start().await.unwrap()).await, 3);
 }

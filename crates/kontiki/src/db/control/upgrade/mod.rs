@@ -61,6 +61,8 @@ pub(in crate::db) struct Upgrade {
     has_released: bool,
     /// Whether a member has run Kontiki 0.1.3 or held its rules, so that a silent one may still do so.
     has_legacy_member: bool,
+    /// Whether the application is still checking its pending migrations.
+    pub(super) is_postponed: bool,
     failure: Option<MigrationFailure>,
     pub(in crate::db) retries: Retries,
     /// The members that keep this node's next migration from starting.
@@ -125,6 +127,7 @@ impl Upgrade {
             is_current: false,
             has_released: false,
             has_legacy_member: false,
+            is_postponed: false,
             failure: None,
             retries: Retries::default(),
             awaited: BTreeSet::new(),
@@ -426,8 +429,10 @@ impl Upgrade {
         proposed_in: Option<u64>,
         stamper: Stamper<'_>,
     ) -> Option<Bytes> {
-        let has_upgrade = self.version() < self.offer.version || self.rules() < self.offer.rules;
-        if !has_upgrade && Rules::FIRST < self.rules() {
+        let has_migration = self.version() < self.offer.version;
+        let has_upgrade = has_migration || self.rules() < self.offer.rules;
+        let is_postponed = self.is_postponed && has_migration && self.state.is_decided;
+        if (!has_upgrade || is_postponed) && Rules::FIRST < self.rules() {
             return None;
         }
         self.is_current = proposed_in == Some(self.epoch);
