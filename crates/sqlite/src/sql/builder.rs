@@ -22,7 +22,7 @@ use super::{
     Error, Extension, Local, Sql,
     migrations::{
         self, Scripts,
-        empty_copy::{Mistake, Schema},
+        empty_copy::{Mistake, Quotes, Schema},
     },
     rehearsal::{self, Rehearsals},
     transaction,
@@ -247,7 +247,10 @@ impl<E: Extension> Builder<E> {
         let builder = Self { settings: self.settings.clone(), extension: PhantomData };
         let opened = blocking(move || builder.open().map(|parts| (schema_of(&parts.0), parts)));
         let (stored, (machine, connect)) = opened.await??;
-        let wait = match self.settings.find_mistake(stored).await? {
+        // A restore repeats the scripts that have run since the backup.
+        let is_restore = stored.is_none() && matches!(initial, Initial::Restore(_));
+        let quotes = if is_restore { Quotes::NamesOrStrings } else { Quotes::Names };
+        let wait = match self.settings.find_mistake(stored, quotes).await? {
             Some(mistake) if mistake.is_in_syntax => return Err(mistake.into()),
             Some(_) => CONFIRMATION_WAIT,
             None => MIGRATION_WAIT,
@@ -264,7 +267,7 @@ impl<E: Extension> Builder<E> {
             failure.get().cloned().map_or_else(|| Error::Start(error.into()), Error::from)
         })?;
         let db = connect(raft);
-        if let Err(error) = settle(&db.link, &self.settings, wait, resume).await {
+        if let Err(error) = Box::pin(settle(&db.link, &self.settings, wait, quotes, resume)).await {
             drop(db.shutdown().await); // `error` has the cause
             return Err(error);
         }
@@ -292,6 +295,7 @@ async fn settle<E: Extension>(
     node: &Local<E>,
     settings: &Settings,
     confirmation_wait: Duration,
+    quotes: Quotes,
     resume: impl FnOnce(),
 ) -> Result<(), Error> {
     let started = Instant::now();
@@ -319,7 +323,7 @@ async fn settle<E: Extension>(
     let settled = async {
         let current = current_schema(&node.raft, settings.release());
         let schema = timeout_at(started + confirmation_wait, current).await.ok().flatten();
-        if let Some(mistake) = settings.find_mistake(schema).await? {
+        if let Some(mistake) = settings.find_mistake(schema, quotes).await? {
             return Err(mistake.into());
         }
         resume();
@@ -398,13 +402,17 @@ impl Settings {
         self.scripts.version().min(self.held_version)
     }
 
-    async fn find_mistake(&self, schema: Option<Schema>) -> Result<Option<Mistake>, DatabaseError> {
+    async fn find_mistake(
+        &self,
+        schema: Option<Schema>,
+        quotes: Quotes,
+    ) -> Result<Option<Mistake>, DatabaseError> {
         let release = self.release();
         let Some(schema) = schema.filter(|schema| schema.version < release) else {
             return Ok(None);
         };
         let Self { scripts, setup, .. } = self.clone();
-        blocking(move || schema.find_mistake(&scripts, release, &*setup)).await
+        blocking(move || schema.find_mistake(&scripts, release, quotes, &*setup)).await
     }
 
     fn node<E: Extension>(self, machine: Machine<E>) -> kontiki::Builder<Machine<E>> {

@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 use rusqlite::{
-    Batch, Connection, Error,
+    Batch, Connection, Error, Statement,
     fallible_iterator::FallibleIterator as _,
     ffi,
     hooks::{AuthContext, Authorization},
@@ -24,7 +24,7 @@ use crate::{
         script::{self, Plan},
     },
     stack::with_large_stack,
-    tokens::tokens,
+    tokens::lazy_tokens,
 };
 
 /// `CREATE TABLE … AS SELECT` can be endless even without data.
@@ -53,6 +53,13 @@ struct Definition {
     sql: String,
 }
 
+/// What a text in double quotes can be.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::sql) enum Quotes {
+    Names,
+    NamesOrStrings,
+}
+
 /// A statement that does not compile.
 pub(in crate::sql) struct Mistake {
     pub(in crate::sql) version: u32,
@@ -76,6 +83,7 @@ impl Schema {
         &self,
         scripts: &Scripts,
         last: u32,
+        quotes: Quotes,
         setup: &Setup,
     ) -> Option<Mistake> {
         with_large_stack(|| {
@@ -85,11 +93,7 @@ impl Schema {
                 |(version, _): &(u32, &str)| (self.version + 1..=last).contains(version);
             for (version, sql) in scripts.numbered().filter(is_pending) {
                 let parts = Plan::of(sql).parts;
-                // A new cluster repeats old scripts, whose strings may be in double quotes.
-                let strict = |sql| in_backticks(sql).filter(|_| 0 < self.version);
-                let checked = parts.iter().try_for_each(|part| {
-                    check(&copy, strict(part.sql).as_deref().unwrap_or(part.sql))
-                });
+                let checked = parts.iter().try_for_each(|part| check(&copy, part.sql, quotes));
                 if let Err(failure) = checked {
                     return failure.into_mistake(version);
                 }
@@ -153,21 +157,28 @@ impl Failure {
     }
 }
 
-fn check(copy: &Connection, sql: &str) -> Result<(), Failure> {
+fn check(copy: &Connection, sql: &str, quotes: Quotes) -> Result<(), Failure> {
+    let strict = in_backticks(sql).filter(|_| quotes == Quotes::Names);
+    let strict = script::terminated(strict.as_deref().unwrap_or_default());
     let sql = script::terminated(sql);
-    let mut batch = Batch::new(copy, &sql);
-    while let Some(mut statement) = batch.next().map_err(Failure::Compiling)? {
-        if statement.expanded_sql().is_some_and(|sql| changes_schema(&sql)) {
-            statement.raw_query().next().map_err(Failure::Running)?;
-        }
+    let (mut batch, mut strict) = (Batch::new(copy, &sql), Batch::new(copy, &strict));
+    while let Some(statement) = batch.next().map_err(Failure::Compiling)? {
+        let twin = strict.next().map_err(Failure::Compiling)?;
+        let mut statement = match verb(&statement).as_str() {
+            // SQLite resolves the names of a new column only when it is added.
+            "alter" => twin.unwrap_or(statement),
+            // A virtual table reads the quotes in its arguments itself.
+            "create" | "drop" | "analyze" => statement,
+            _ => continue,
+        };
+        statement.raw_query().next().map_err(Failure::Running)?;
     }
     Ok(())
 }
 
-fn changes_schema(statement: &str) -> bool {
-    tokens(statement).into_iter().find(|token| *token != ";").is_some_and(|first| {
-        ["create", "alter", "drop", "analyze"].iter().any(|word| word.eq_ignore_ascii_case(first))
-    })
+fn verb(statement: &Statement<'_>) -> String {
+    let sql = statement.expanded_sql().unwrap_or_default();
+    lazy_tokens(&sql).find(|token| *token != ";").unwrap_or_default().to_ascii_lowercase()
 }
 
 #[cfg(test)]
@@ -182,7 +193,7 @@ mod tests {
         scripts.push("never run");
         scripts.push(script);
         scripts.push("held back");
-        Schema::read(&db, 1).unwrap().find_mistake(&scripts, 2, &|_| Ok(()))
+        Schema::read(&db, 1).unwrap().find_mistake(&scripts, 2, Quotes::Names, &|_| Ok(()))
     }
 
     #[test]
@@ -199,6 +210,23 @@ mod tests {
             DROP TRIGGER t; DROP INDEX i; DELETE FROM sqlite_sequence; DELETE FROM sqlite_stat1;
             ALTER TABLE f5 RENAME TO g; DROP TABLE f3; COMMIT; DROP TABLE missing";
         assert_eq!(mistake(schema, script).unwrap().reason, "no such table: missing");
+    }
+
+    #[test]
+    fn later_statements_see_a_definition_with_its_own_quotes() {
+        let reason = |script: &str| mistake("CREATE TABLE t (a)", script).map(|found| found.reason);
+        for valid in [
+            r#"CREATE VIRTUAL TABLE f USING fts4(content="t")"#,
+            r#"CREATE VIRTUAL TABLE f USING fts4(a, languageid="id"); UPDATE f SET id = 1"#,
+            r#"CREATE VIRTUAL TABLE f USING fts4(a, prefix="2,3")"#,
+            r#"CREATE VIEW v AS SELECT a FROM t WHERE a = "text"; SELECT * FROM v"#,
+        ] {
+            let found = reason(&format!("{valid}; DROP TABLE missing"));
+            assert_eq!(found.as_deref(), Some("no such table: missing"), "{valid}");
+        }
+        for misspelled in [r#"CREATE INDEX i ON t ("b")"#, r#"ALTER TABLE t ADD c AS ("b")"#] {
+            assert!(reason(misspelled).unwrap().contains("no such column: b"), "{misspelled}");
+        }
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Statements that are sent while a migration is pending.
 
 use std::{
+    fs::File,
     sync::{Arc, Condvar, Mutex},
     time::Duration,
 };
@@ -210,4 +211,14 @@ async fn a_pending_script_does_not_run_while_it_is_checked() {
     });
     assert_fails(node.start().await, "no such column: deleted_at");
     assert_eq!(count(&site.node(0).migrations([FIRST]).start().await.unwrap()).await, 3);
+}
+
+#[tokio::test]
+async fn a_restore_repeats_a_script_whose_strings_are_in_double_quotes() {
+    let (old_site, db) = single(FIRST).await;
+    let backup = old_site.path("backup");
+    db.raft().backup(File::create(&backup).unwrap()).await.unwrap();
+    let site = Site::new(1);
+    let node = site.node(0).migrations([FIRST, r#"INSERT INTO notes (title) VALUES ("old")"#]);
+    assert_eq!(count(&node.restore(backup).start().await.unwrap().after_migration(2)).await, 4);
 }
