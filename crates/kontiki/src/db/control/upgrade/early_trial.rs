@@ -18,6 +18,11 @@ pub(super) enum EarlyTrial {
         since: Timestamp,
         target: Switch,
     },
+    /// It can no longer be withdrawn, because its verdict would count for the round.
+    Running {
+        since: Timestamp,
+        version: u32,
+    },
     Ended {
         since: Timestamp,
         version: u32,
@@ -43,10 +48,17 @@ impl EarlyTrial {
         matches!(self, Self::Due) || self.retry().is_some_and(|retry| retries.due_at(retry) <= now)
     }
 
+    /// Returns the migration to try, if one is requested.
+    pub(super) fn begin(&mut self) -> Option<Switch> {
+        let Self::Requested { since, target } = *self else { return None };
+        *self = Self::Running { since, version: target.version };
+        Some(target)
+    }
+
     /// Returns `verdict` if it belongs to another trial.
     pub(super) fn on_tried(&mut self, verdict: Verdict) -> Option<Verdict> {
-        let Self::Requested { since, target } = *self else { return Some(verdict) };
-        *self = Self::Ended { since, version: target.version, verdict };
+        let Self::Running { since, version } = *self else { return Some(verdict) };
+        *self = Self::Ended { since, version, verdict };
         None
     }
 

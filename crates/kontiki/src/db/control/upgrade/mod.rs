@@ -11,6 +11,8 @@
 
 mod early_trial;
 mod retries;
+#[cfg(test)]
+mod tests;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -327,7 +329,7 @@ impl Upgrade {
             Note::Tried { round, from, verdict } if round == current.id => {
                 current.verdicts.insert(from, verdict);
             }
-            Note::Padding if !self.awaited.is_empty() => return self.early_trial.target(),
+            Note::Padding if !self.awaited.is_empty() => return self.early_trial.begin(),
             _ => {}
         }
         None

@@ -1,0 +1,56 @@
+use super::*;
+use crate::db::control::record::Control;
+
+/// Member 1 of two, in a cluster at version 1.
+struct Node {
+    upgrade: Upgrade,
+    applied: Index,
+    now: Timestamp,
+}
+
+impl Node {
+    fn new(release: u32) -> Self {
+        let applied = Index(1);
+        let state = State { applied, version: 1, is_decided: true, rules: Rules::LATEST };
+        let mut upgrade = Upgrade::new(release, state);
+        upgrade.on_members(applied, [1, 2].into());
+        Self { upgrade, applied, now: Timestamp(0) }
+    }
+
+    fn poll_after(&mut self, seconds: u64) -> Option<Note> {
+        self.now = self.now + Duration::from_secs(seconds);
+        let entry = self.upgrade.poll(NodeId(1), self.now, Some(0), &|| None)?;
+        let Some(Control::Note(note)) = Control::parse(&entry) else { panic!("it is no note") };
+        Some(note)
+    }
+
+    fn apply(&mut self, note: Note) -> Option<Switch> {
+        self.applied = self.applied.next();
+        self.upgrade.on_note(self.applied, note)
+    }
+
+    /// Applies the other member's offer of version 2.
+    fn hear_offer(&mut self) {
+        let offer = Offer { version: 2, release: 2, ..self.upgrade.offer };
+        self.apply(Note::Offer { round: self.upgrade.round.id, from: 2, offer });
+    }
+}
+
+#[test]
+fn the_verdict_of_an_early_trial_does_not_count_for_the_round() {
+    let mut node = Node::new(2);
+    let offer = node.poll_after(0).unwrap();
+    node.apply(offer);
+    assert_eq!([node.poll_after(0), node.poll_after(1)], [None, Some(Note::Padding)]);
+    // That proposal fails. Another member's padding follows this node's offer in a new round.
+    node.apply(Note::Start { from: 2, version: 1, is_decided: true });
+    let offer = node.poll_after(0).unwrap();
+    node.apply(offer);
+    assert!(node.apply(Note::Padding).is_some());
+    assert_eq!(node.poll_after(0), None);
+    node.upgrade.on_tried(Verdict { at: node.applied.get(), failure: None });
+    node.hear_offer();
+    let ready = node.poll_after(0).unwrap();
+    node.apply(ready);
+    assert_eq!(node.poll_after(0), None);
+}
