@@ -10,6 +10,7 @@
 //! release them at any time. A restart or a membership change starts a new round.
 
 mod early_trial;
+mod later_offer;
 mod retries;
 #[cfg(test)]
 mod tests;
@@ -23,6 +24,7 @@ use kontiki_raft::{Bytes, Index, NodeId, Timestamp};
 
 use self::{
     early_trial::EarlyTrial,
+    later_offer::LaterOffer,
     retries::{Retries, Retry},
 };
 use super::record::{Basis, Note, Offer, Switch, Verdict};
@@ -70,6 +72,7 @@ pub(in crate::db) struct Upgrade {
     /// The members that keep this node's next migration from starting.
     awaited: BTreeSet<u64>,
     early_trial: EarlyTrial,
+    later_offer: LaterOffer,
     timeouts: u32,
     /// The first version whose migration needs a stamp.
     stamped_since: Option<u32>,
@@ -134,6 +137,7 @@ impl Upgrade {
             retries: Retries::default(),
             awaited: BTreeSet::new(),
             early_trial: EarlyTrial::Due,
+            later_offer: LaterOffer::default(),
             timeouts: 0,
             stamped_since: None,
             fingerprints: Fingerprints::default(),
@@ -156,7 +160,7 @@ impl Upgrade {
 
     /// Whether any member has offered a later version than the cluster's.
     pub(in crate::db) fn has_later_offer(&self) -> bool {
-        self.round.offers.values().any(|offer| self.version() < offer.version)
+        self.version() < self.later_offer.version
     }
 
     /// Identifies this node's migrations from the current version to `version`.
@@ -247,7 +251,7 @@ impl Upgrade {
             Phase::AwaitingFounders { until } | Phase::Holding { until, .. } => Some(until),
         };
         let retry_at = self.retry().map(|retry| self.retries.due_at(retry));
-        [timeout, retry_at, self.round.offers_due_at].into_iter().flatten()
+        [timeout, retry_at, self.round.offers_due_at, self.later_offer.due_at].into_iter().flatten()
     }
 
     /// Records a transaction. Returns whether that can affect the next [`poll`](Self::poll).
@@ -302,6 +306,15 @@ impl Upgrade {
 
     /// Returns the migration that this node must try now, if any.
     pub(in crate::db) fn on_note(&mut self, at: Index, note: Note) -> Option<Switch> {
+        match note {
+            Note::Start { version, .. } | Note::Offer { offer: Offer { version, .. }, .. }
+                if self.version() < version =>
+            {
+                self.later_offer = LaterOffer::new(version);
+            }
+            Note::Start { .. } => self.later_offer.on_round(),
+            _ => {}
+        }
         let current = &mut self.round;
         match note {
             Note::Start { .. } => *current = Round { id: at.get(), ..Round::default() },
@@ -356,7 +369,17 @@ impl Upgrade {
         }
         let entry = self.take_part(me.get(), now, proposed_in, stamper);
         self.update_awaited(me.get(), now);
-        entry.or_else(|| self.request_early_trial(now, stamper))
+        entry
+            .or_else(|| self.request_early_trial(now, stamper))
+            .or_else(|| self.question_later_offer(me.get(), now))
+    }
+
+    /// A member without a migration disturbs no attempt, because none can begin.
+    fn question_later_offer(&mut self, me: u64, now: Timestamp) -> Option<Bytes> {
+        let may_ask = self.offer.version <= self.version()
+            && self.members.contains(&me)
+            && Rules::FIRST < self.rules();
+        (self.has_later_offer() && self.later_offer.poll(now) && may_ask).then(|| self.start(me))
     }
 
     /// Whether a member with this offer keeps the cluster at its version.

@@ -54,3 +54,29 @@ fn the_verdict_of_an_early_trial_does_not_count_for_the_round() {
     node.apply(ready);
     assert_eq!(node.poll_after(0), None);
 }
+
+#[test]
+fn a_later_offer_outlasts_a_new_round() {
+    let mut node = Node::new(1);
+    node.hear_offer();
+    for version in [2, 1] {
+        node.apply(Note::Start { from: 2, version, is_decided: true });
+        assert!(node.upgrade.has_later_offer());
+    }
+}
+
+#[test]
+fn the_offer_of_a_member_that_was_rolled_back_expires() {
+    let mut node = Node::new(1);
+    for _ in 0..3 {
+        node.hear_offer();
+        assert_eq!([node.poll_after(0), node.poll_after(29)], [None, None]);
+        let question = node.poll_after(1).unwrap();
+        node.apply(question);
+        assert_eq!([node.poll_after(0), node.poll_after(29)], [None, None]);
+        assert!(node.upgrade.has_later_offer());
+    }
+    assert_eq!(node.poll_after(1), None);
+    assert!(!node.upgrade.has_later_offer());
+    assert_eq!(node.poll_after(60), None);
+}
