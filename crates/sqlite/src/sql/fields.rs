@@ -7,6 +7,7 @@ use serde::{
 };
 
 use super::Output;
+use crate::tokens::tokens;
 
 /// Returns the fields of `T` that the result of `sql` lacks, including optional ones and aliases.
 pub(super) fn missing<'a, T: DeserializeOwned>(
@@ -14,10 +15,17 @@ pub(super) fn missing<'a, T: DeserializeOwned>(
     output: &'a Output,
 ) -> impl Iterator<Item = &'static str> + use<'a, T> {
     let mut fields: &[&str] = &[];
-    if sql.contains('*') {
+    if sql.contains('*') && has_wildcard(sql) {
         drop(T::deserialize(FieldNames(&mut fields)));
     }
     fields.iter().copied().filter(|field| !output.columns.iter().any(|column| column == field))
+}
+
+/// The star of `count(*)` or of a product stands for no columns.
+fn has_wildcard(sql: &str) -> bool {
+    const BEFORE: [&str; 6] = ["select", "distinct", "all", "returning", ",", "."];
+    let precedes = |token: &str| BEFORE.iter().any(|word| word.eq_ignore_ascii_case(token));
+    tokens(sql).array_windows().any(|[before, star]| *star == "*" && precedes(before))
 }
 
 /// Records the fields of a struct, and fails.

@@ -129,6 +129,10 @@ async fn a_held_or_failed_migration_keeps_its_columns_from_statements() {
     assert!(timeout(Duration::from_millis(200), db.execute(PURGE, ())).await.is_err());
     let view = r#"CREATE VIEW trash AS SELECT id FROM notes WHERE "deleted_at" IS NOT NULL"#;
     assert!(timeout(Duration::from_millis(200), db.execute(view, ())).await.is_err());
+    // No migration can give this query another column.
+    let total = "SELECT count(*) * 2 AS total FROM notes";
+    assert_eq!(db.query_one::<Lenient>(total, ()).await.unwrap().added, None);
+    db.transaction(move |tx| tx.query_one::<Lenient>(total, ())).await.unwrap();
     db.execute("INSERT INTO notes (title) VALUES ('a')", ()).await.unwrap();
     assert_eq!(count(&db).await, 4);
     db.shutdown().await.unwrap();
