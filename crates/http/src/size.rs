@@ -10,18 +10,18 @@ use serde::de::{self, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqA
 
 use crate::{limits::too_large, wire::Refusal};
 
-/// Refuses `body` if its values take more than `bytes_max` in any encoding. Invalid JSON passes.
+/// Refuses `body` if its values take more than `bytes_max` in any encoding, or cannot be measured.
 pub(crate) fn check(body: &[u8], bytes_max: usize) -> Result<(), Refusal> {
     if body.len() <= bytes_max {
         return Ok(());
     }
     let mut meter = Meter { bytes: 0, bytes_max };
-    // Decoding reports any other error, and gets no further than this.
-    drop((&mut meter).deserialize(&mut serde_json::Deserializer::from_slice(body)));
+    let measured = (&mut meter).deserialize(&mut serde_json::Deserializer::from_slice(body));
     if bytes_max < meter.bytes {
         return Err(Refusal::rejected(StatusCode::PAYLOAD_TOO_LARGE, too_large(bytes_max)));
     }
-    Ok(())
+    // Decoding would get past some errors, if they are in a field that it ignores.
+    measured.map_err(Refusal::invalid)
 }
 
 /// Adds up the least size of each value.
@@ -106,7 +106,8 @@ mod tests {
             (base64(99), true),
             (base64(105), false),
             (format!("[{}", "true, -1, 0.5, ".repeat(40)), false),
-            ("x".repeat(200), true),
+            (format!(r#"{{"ignored": 1e999, "value": {}}}"#, list(99)), false),
+            ("x".repeat(200), false),
         ] {
             assert_eq!(check(body.as_bytes(), 100).is_ok(), fits, "{body}");
         }
