@@ -5,6 +5,7 @@ use std::{
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering::Relaxed},
+        mpsc,
     },
     time::Duration,
 };
@@ -261,4 +262,24 @@ async fn a_command_that_aborts_in_its_rehearsal_runs_no_further() {
     calls.store(0, Relaxed);
     let rejected = db.call(Run("INSERT INTO totals SELECT 1 WHERE 2 <= calls()".into()));
     assert_eq!(rejected.await.unwrap(), 0);
+}
+
+#[tokio::test]
+async fn no_statement_is_rehearsed_on_top_of_a_large_one() {
+    let site = Site::new(1);
+    let db = impatient(site.node(0)).start().await.unwrap();
+    let clear = serde_json::json!({"sql": {"statements": [{"sql": "DELETE FROM notes"}]}});
+    let (release, released) = mpsc::channel::<()>();
+    // Both writes wait for the busy node, and the first is never proposed.
+    let (_, prepared, joined, ()) = soon(async {
+        tokio::join!(
+            db.raft().read_stale(move |_| released.recv()),
+            db.raft().prepare(serde_json::from_value(clear).unwrap()),
+            db.execute(JOIN, ()),
+            async { drop(release) },
+        )
+    })
+    .await;
+    prepared.unwrap();
+    assert_fails(joined, "did not finish");
 }
