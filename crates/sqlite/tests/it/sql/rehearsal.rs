@@ -250,10 +250,10 @@ async fn a_command_that_aborts_in_its_rehearsal_runs_no_further() {
     let node = counting(site.node(0), &calls, "calls").migrations([SCHEMA]);
     let db = node.extension::<Runs>().start().await.unwrap();
     let client = Db::remote(Client::new([InProcess(db.clone())]));
-    // The condition of each changes after its two rehearsals, as if another write had come first.
+    // The condition of each changes after its rehearsals, as if another write had come first.
     let batch = || {
         let mut batch = Batch::new();
-        batch.push("INSERT INTO notes (id) SELECT 1 WHERE calls() < 2", ()).push(INSERT, [1]);
+        batch.push("INSERT INTO notes (id) SELECT 1 WHERE calls() < 3", ()).push(INSERT, [1]);
         batch
     };
     assert!(db.batch(batch()).await.unwrap_err().constraint().is_some());

@@ -16,6 +16,7 @@ use kontiki::{
 };
 use kontiki_sqlite::{
     Db,
+    rusqlite::functions::FunctionFlags,
     sql::{Error, Transaction},
 };
 use tokio::time::timeout;
@@ -186,6 +187,8 @@ async fn the_order_of_a_scan_decides_no_conflict() {
         nodes[0].transaction(body).await.unwrap();
         contents(&nodes).await;
     }
+    let tied = nodes[0].transaction(|tx| tx.query::<i64>("SELECT -id FROM t ORDER BY rank", ()));
+    assert_eq!(tied.await.unwrap(), [-3, -2, -1]);
     for sql in [
         "SELECT group_concat(id) FROM t",
         "SELECT (SELECT id FROM t LIMIT 1)",
@@ -348,17 +351,21 @@ async fn a_transaction_waits_for_the_fourth_rules_and_for_its_migration() {
 async fn no_write_is_rehearsed_on_top_of_a_large_one() {
     let site = Site::new(1);
     let rows = "CREATE TABLE t AS WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 1000) SELECT i FROM n";
-    let node = site.node(0).migrations([SCHEMA, rows]).write_timeout(Duration::from_millis(300));
-    let db = node.start().await.unwrap();
-    db.transaction(increment).await.unwrap();
-    let join = "UPDATE accounts SET balance = (SELECT count(*) FROM t a, t b, t c, t d)";
-    // Its entry is too large for the log.
-    let doomed = db.transaction(|tx| {
-        tx.execute("DELETE FROM t", ())?;
-        (0..3).try_for_each(|_| tx.execute("SELECT length(?)", ["a".repeat(3 << 20)]).map(drop))
+    let runs = Arc::new(AtomicUsize::new(0));
+    let node = site.node(0).migrations([rows]).connection(move |db| {
+        let runs = Arc::clone(&runs);
+        db.create_scalar_function("is_first", 0, FunctionFlags::SQLITE_UTF8, move |_| {
+            Ok(runs.fetch_add(1, Relaxed) == 0)
+        })
     });
-    let (doomed, joined) =
-        soon(async { tokio::join!(doomed, db.transaction(move |tx| tx.execute(join, ()))) }).await;
-    assert!(doomed.is_err());
-    assert_fails(joined, "did not finish");
+    let db = node.start().await.unwrap();
+    // Its entry conflicts, and its second run deletes nothing.
+    let doomed = db.transaction(|tx| tx.execute("DELETE FROM t WHERE (SELECT is_first())", ()));
+    let (report, counts) = mpsc::channel();
+    let next = db.transaction(move |tx| {
+        report.send(tx.query_one::<i64>("SELECT count(*) FROM t", ())?).unwrap();
+        Ok::<_, Error>(())
+    });
+    assert_eq!(tokio::try_join!(doomed, next).unwrap().0, 0);
+    assert_eq!(Vec::from_iter(counts.try_iter()), [1_000]);
 }

@@ -91,6 +91,7 @@ async fn a_vacuumed_leader_shrinks_under_load_and_stays_equal_to_its_peers() {
         is_done.store(true, Relaxed);
     };
     soon(async { tokio::join!(load(db), load(&nodes[(at + 1) % 3]), vacuum) }).await;
+    assert!(!is_leader(db));
     assert!(bytes(&site, at) < 500_000, "{}", bytes(&site, at));
 
     add_word(db).await;
