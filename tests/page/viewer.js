@@ -70,6 +70,11 @@ test('a term never has two leaders', async () => {
   }
 });
 
+test('a passing seed can be viewed', async () => {
+  const page = await view(['sim', '--seed', '3']);
+  assert.deepEqual(await texts(page, '#verdict, #replay'), ['✓ passed', 'kontiki sim --seed 3 --seeds 1']);
+});
+
 test('a trace file can be opened, and another file is rejected', async () => {
   const page = await view(LAB);
   /** @param {string} path */

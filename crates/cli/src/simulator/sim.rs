@@ -107,9 +107,7 @@ pub(crate) fn run(args: &SimArgs, stdout: &mut dyn io::Write) -> Result<(), Fail
         return replay(path, &args.files, stdout);
     }
     if args.files.is_any() {
-        return Err(Failure::usage(
-            "--open, --picture, --trace and --shiviz require --replay FILE",
-        ));
+        return trace_seed(args, stdout);
     }
     if let Some(path) = &args.shrink {
         return shrink_file(path, stdout);
@@ -319,6 +317,13 @@ impl Saved {
 fn read(path: &Path) -> Result<Saved, Failure> {
     let text = fs::read_to_string(path)
         .map_err(|error| Failure::usage(format!("cannot read {}: {error}", path.display())))?;
+    if text.starts_with("{\"run\":") {
+        return Err(Failure::usage(format!(
+            "{} is a trace, not a scenario; to view it, run `kontiki sim --open` and select \
+             \"Open trace\"",
+            path.display()
+        )));
+    }
     let saved = match groups::Scenario::is_format_of(&text) {
         true => text.parse().map(Box::new).map(Saved::Groups),
         false => text.parse().map(Box::new).map(Saved::Cluster),
@@ -327,12 +332,45 @@ fn read(path: &Path) -> Result<Saved, Failure> {
 }
 
 fn replay(path: &Path, args: &RunFileArgs, stdout: &mut dyn io::Write) -> Result<(), Failure> {
-    let scenario = read(path)?;
+    let name = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
+    let command = format!("kontiki sim --replay {}", path.display());
+    play_one(&read(path)?, &path.display(), (name, command), args, stdout)
+}
+
+/// Runs the scenario that a campaign generates for `--seed`, and records its events.
+fn trace_seed(args: &SimArgs, stdout: &mut dyn io::Write) -> Result<(), Failure> {
+    let is_campaign = args.minutes.is_some() || args.seeds.is_some_and(|seeds| 1 < seeds);
+    if is_campaign || args.identity || args.shrink.is_some() {
+        return Err(Failure::usage(
+            "--open, --picture, --trace and --shiviz show a single run; select it with --seed SEED \
+             or --replay FILE, and omit --seeds, --minutes, --identity and --shrink",
+        ));
+    }
+    let seed = args.seed;
+    let (mode, scenario) = if args.groups {
+        (" --groups", Saved::Groups(Box::new(groups::draw(seed))))
+    } else if args.server {
+        (" --server", Saved::Cluster(Box::new(server::draw(seed, &args.with))))
+    } else {
+        ("", Saved::Cluster(Box::new(swarm::draw_with(seed, &args.with))))
+    };
+    let kinds: String = args.with.iter().map(|kind| format!(" --with {}", kind.word())).collect();
+    let command = format!("kontiki sim{mode}{kinds} --seed {seed} --seeds 1");
+    let run = (format!("sim-{seed}"), command);
+    play_one(&scenario, &format_args!("seed {seed}"), run, &args.files, stdout)
+}
+
+/// Runs a scenario, and reports its outcome under `label`.
+fn play_one(
+    scenario: &Saved,
+    label: &dyn fmt::Display,
+    (name, command): (String, String),
+    args: &RunFileArgs,
+    stdout: &mut dyn io::Write,
+) -> Result<(), Failure> {
     let played = if args.is_any() {
-        let name = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
         let files = args.create(&name)?;
         fail_on_panic();
-        let command = format!("kontiki sim --replay {}", path.display());
         let played = scenario.play_traced((name, command), &files.listeners);
         files.finish(stdout)?;
         played
@@ -341,7 +379,7 @@ fn replay(path: &Path, args: &RunFileArgs, stdout: &mut dyn io::Write) -> Result
     };
     match played {
         Ok(()) => {
-            writeln!(stdout, "{}: passed", path.display())?;
+            writeln!(stdout, "{label}: passed")?;
             Ok(())
         }
         Err(failure) => {

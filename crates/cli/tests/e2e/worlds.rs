@@ -71,6 +71,8 @@ fn a_run_is_rendered_and_traced_to_the_requested_paths() {
     assert_eq!(trace.matches("\"role\":\"leader\"").count(), 3, "two elections after the first");
     assert!(trace.ends_with("\"event\":\"end\"}\n"));
     assert!(log.starts_with("--- n1 starts\nn1 {\"n1\": 1}\n"), "{log}");
+    let mistaken = kontiki(&["sim", "--replay", &path("run.jsonl")]);
+    assert!(String::from_utf8_lossy(&mistaken.stderr).contains("is a trace, not a scenario"));
     // A saved regression scenario can be rendered too.
     let replayed = path("found.html");
     printed(&["sim", "--replay", FOUND, "--picture", &replayed]);
@@ -98,7 +100,7 @@ fn all_lab_runs_are_included_in_the_report() {
 #[test]
 fn invalid_rendering_options_are_rejected_before_the_run() {
     for (args, told) in [
-        (&["sim", "--open"][..], "require --replay"),
+        (&["sim", "--seeds", "2", "--open"][..], "show a single run"),
         (&["labs", "2A", "--picture", "/nowhere/run.html"], "cannot write /nowhere/run.html"),
         (&["labs", "2A", "--report", "/nowhere/labs.html"], "cannot write /nowhere/labs.html"),
         (&["labs", "2A", "--jobs", "2", "--shiviz", "/nowhere/log"], "traced runs are sequential"),
