@@ -443,7 +443,6 @@ pub(crate) enum Notice {
     PeerStore { id: NodeId, store: StoreId },
     Hashes { from: NodeId, hashes: Vec<AppliedHash> },
     Extension { from: NodeId, extension: Extension },
-    ExtensionUnsupported(NodeId),
 }
 
 /// The node's end of an [`Inbox`].

@@ -140,13 +140,11 @@ impl Checker {
             session.family != family && origin == Some(SessionOrigin::Here) && !is_excused
         };
         let mistaken: Vec<Session> = self.sessions.iter().copied().filter(is_mistaken).collect();
-        if !host.is_outdated
-            && mistaken.iter().any(|it| !self.admit_late_founder(Provenance::of(host), it.family))
-        {
+        if mistaken.iter().any(|it| !self.admit_late_founder(Provenance::of(host), it.family)) {
             self.fail(format!("{} accepted the session of another cluster", host.address));
         }
         // The sessions of a late founder belong to the family that it has joined.
-        let family = mistaken.first().filter(|_| !host.is_outdated).map_or(family, |it| it.family);
+        let family = mistaken.first().map_or(family, |it| it.family);
         if let Some(tag) = lineage.session_tag(cluster).filter(|_| can_open) {
             self.sessions.insert(Session { family, tag, lacks_lineage: lineage.is_partial });
         }

@@ -56,7 +56,7 @@ impl World {
                 (3, _) => self.swap_database(host)?,
                 (4 | 5, _) => self.rebuild(host)?,
                 (6, Kind::Seeds) if hosts.len() < 5 => self.grow()?,
-                (6, Kind::Listed | Kind::Grown) => self.roll_back(host)?,
+                (6, Kind::Listed | Kind::Grown) => self.make_lineage_partial(host)?,
                 (7 | 8, Kind::Seeds) => self.wipe_while_bootstrapping()?,
                 (7, Kind::Listed) => self.leave_survivor()?,
                 (7..=9, Kind::Grown) => self.wipe_founder()?,
@@ -340,17 +340,15 @@ impl World {
         others.into_iter().try_for_each(|host| self.join(host))
     }
 
-    /// Runs an older release on one member for a while.
-    fn roll_back(&mut self, host: usize) -> Checked {
-        self.note(host, "member rolled back", "");
-        for is_outdated in [true, false] {
-            self.disable(host);
-            self.hosts[host].is_outdated = is_outdated;
-            self.enable(host);
-            self.disturb(0)?;
-            self.settle(0)?;
+    /// Gives one member the lineage that clusters have stored since they had a member without one.
+    fn make_lineage_partial(&mut self, host: usize) -> Checked {
+        self.note(host, "lineage made partial", "");
+        if let Some(member) = self.member_mut(host) {
+            member.record.lineage.is_partial = true;
         }
-        Ok(())
+        // A crash must not lose it before it is saved.
+        self.settle(0)?;
+        self.disturb(0)
     }
 
     /// A member of an earlier cluster meets a member of its successor, and neither knows the other's

@@ -192,12 +192,8 @@ impl World {
         self.dial_peers(pid);
         let host = &self.hosts[pid.host];
         let disk = host.volume.disk();
-        let is_outdated = host.is_outdated;
         let member = self.member_mut(pid.host).expect("the member is serving");
-        if !is_outdated
-            && member.saved != member.record
-            && member.record.write(&*disk, data_dir()).is_ok()
-        {
+        if member.saved != member.record && member.record.write(&*disk, data_dir()).is_ok() {
             member.saved = member.record.clone();
         }
         let record = member.record.clone();

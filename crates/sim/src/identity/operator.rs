@@ -40,7 +40,6 @@ impl World {
             joins: false,
             is_library: false,
             founds_by_majority: false,
-            is_outdated: false,
             is_cut_off: false,
             is_disk_hung: false,
             sync_time: Duration::ZERO,
@@ -220,9 +219,6 @@ impl World {
         self.check_connected(host)?;
         if let Some(lost) = values.iter().find(|value| !volume.database.values.contains(value)) {
             return Err(format!("{address} lacks the acknowledged value {lost}"));
-        }
-        if self.hosts[host].is_outdated {
-            return Ok(());
         }
         if member.saved != member.record {
             return Err(format!("{address} has not saved its lineage"));

@@ -61,16 +61,13 @@ struct Preamble {
 }
 
 impl World {
-    /// Runs a decision about a member, unless its release predates them.
+    /// Runs a decision about a member.
     fn consult<T>(
         &mut self,
         host: usize,
         decision: impl FnOnce(&mut Member, Place<'_>) -> Option<T>,
     ) -> Option<T> {
         let advertised = Arc::clone(&self.hosts[host].address);
-        if self.hosts[host].is_outdated {
-            return None;
-        }
         let member = self.member_mut(host)?;
         let membership = Arc::clone(&member.local.membership);
         let initial = Arc::clone(&member.initial);
@@ -176,7 +173,6 @@ impl World {
         let checked = greeting.check(local.cluster, local.id);
         let checked = checked.and_then(|()| self.check_store(server.host, greeting.from, store));
         let now = self.now;
-        let is_outdated = self.hosts[server.host].is_outdated;
         let member = self.member_mut(server.host)?;
         Some(checked.and_then(|()| {
             if let Some(&(incarnation, at)) = member.senders.get(&greeting.from) {
@@ -184,8 +180,7 @@ impl World {
             }
             member.senders.insert(greeting.from, (greeting.incarnation, now));
             member.announced.insert(greeting.from, address);
-            let own = Lineage::of_welcome(member.record.lineage.id);
-            let lineage = if is_outdated { Lineage::NONE } else { own };
+            let lineage = Lineage::of_welcome(member.record.lineage.id);
             Ok(Welcome { server, store: member.local.store, lineage })
         }))
     }
@@ -285,12 +280,11 @@ impl World {
         let (Some(sender), Some(member)) = (self.pid(host), self.member(host)) else { return };
         let Some(&Link::Connected(receiver)) = member.links.get(&to) else { return };
         let from = member.local.id;
-        let is_outdated = self.hosts[host].is_outdated;
         let preamble = Preamble {
             from,
             store: member.local.store,
             lineage: member.record.lineage,
-            history: if is_outdated { History::default() } else { member.summary().history },
+            history: member.summary().history,
         };
         let provenance = Provenance::of(&self.hosts[host]);
         let delay = self.delay() / 4;
@@ -350,7 +344,7 @@ impl World {
 
     /// Responds to a probe.
     pub(super) fn report(&self, server: Pid) -> Option<Report> {
-        let host = Some(&self.hosts[server.host]).filter(|host| !host.is_outdated)?;
+        let host = &self.hosts[server.host];
         let member = match &host.process.as_ref()?.stage {
             Stage::Starting => return None,
             Stage::Searching(search) => return Some(search.report()),

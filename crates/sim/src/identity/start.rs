@@ -187,8 +187,7 @@ impl World {
             initial: &member.initial,
             advertised: Some(&advertised),
         };
-        let Some(recorded) = place.moves_from().filter(|_| !self.hosts[pid.host].is_outdated)
-        else {
+        let Some(recorded) = place.moves_from() else {
             return self.serve(pid, member);
         };
         self.call_all(pid, &[recorded.to_owned()], Self::report, move |world, reports| {
@@ -214,18 +213,15 @@ impl World {
         let (log, opened) = Log::open(Arc::clone(&disk), data_dir(), request, log_options(seed))
             .map_err(|error| StartError::Log(error.into()))?;
         let Opened { identity, recovered, .. } = &opened;
-        let mut record = Record::without_lineage(identity.cluster, identity.store);
-        if !host.is_outdated {
-            let opening = Opening {
-                identity,
-                recovered,
-                shares_lineage: true,
-                token: hash(host.token.bytes()),
-                scope: &host.scope,
-            };
-            record = Record::open(&*disk, data_dir(), opening)?;
-            check_owner(&mut host.volume.database, identity.store, recovered)?;
-        }
+        let opening = Opening {
+            identity,
+            recovered,
+            shares_lineage: true,
+            token: hash(host.token.bytes()),
+            scope: &host.scope,
+        };
+        let record = Record::open(&*disk, data_dir(), opening)?;
+        check_owner(&mut host.volume.database, identity.store, recovered)?;
         let peers =
             KnownPeers::open(disk, data_dir()).map_err(|error| StartError::Log(error.into()))?;
         let known_stores = KnownStores::in_file(peers);

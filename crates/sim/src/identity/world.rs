@@ -76,8 +76,6 @@ pub(super) struct Host {
     pub(super) is_library: bool,
     /// It lets a majority elect the first leader. Clusters of earlier releases were bootstrapped so.
     pub(super) founds_by_majority: bool,
-    /// It runs a release without lineages, probes and claims.
-    pub(super) is_outdated: bool,
     pub(super) is_cut_off: bool,
     /// Its log completes no write.
     pub(super) is_disk_hung: bool,

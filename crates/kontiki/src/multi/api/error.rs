@@ -136,9 +136,6 @@ pub enum GroupError {
     /// Only a host that has stopped can be forgotten.
     #[error("{0} is still running; shut it down first")]
     StillRunning(HostId),
-    /// A host runs a version of this library that does not support the operation.
-    #[error("{0} runs an older version of kontiki; upgrade all hosts first")]
-    Outdated(HostId),
     /// A backup could not be written or restored.
     #[error(transparent)]
     Backup(#[from] BackupError),

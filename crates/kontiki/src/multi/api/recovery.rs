@@ -63,8 +63,7 @@ impl Host {
     /// host of the recovered group. It keeps its data, unless its host gets a new replica.
     ///
     /// Recoveries on two hosts produce two independent groups with one ID, and you must discard one
-    /// of them. Upgrade any host that runs version 0.1.1 first, because it does not stop its former
-    /// replica.
+    /// of them.
     ///
     /// This waits until the new replicas are voters:
     ///

@@ -17,8 +17,7 @@ impl Host {
     ///
     /// # Errors
     ///
-    /// Returns the errors of [`create`](Self::create). Also fails if `hosts` includes `witness`, or
-    /// if a host is [outdated](GroupError::Outdated).
+    /// Returns the errors of [`create`](Self::create). Also fails if `hosts` includes `witness`.
     ///
     /// # Cancel safety
     ///
@@ -41,13 +40,10 @@ impl Host {
     ///
     /// [`move_replica`](Self::move_replica) replaces a witness, and [`Change::Remove`] removes it.
     ///
-    /// Unlike this method, `Raft::change_membership` does not check that all of the group's hosts
-    /// support witnesses.
-    ///
     /// # Errors
     ///
-    /// Fails if `host` is unreachable or has a data replica, if the group has another witness or no
-    /// quorum, or if one of its hosts is [outdated](GroupError::Outdated). Repeating the call is safe.
+    /// Fails if `host` is unreachable or has a data replica, or if the group has another witness or no
+    /// quorum. Repeating the call is safe.
     ///
     /// # Cancel safety
     ///

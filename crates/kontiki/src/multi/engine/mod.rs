@@ -449,7 +449,7 @@ impl Engine {
 
     /// Runs once per heartbeat interval, regardless of the number of groups.
     fn tick(&mut self, now: Timestamp) {
-        let load = Some(self.load_report());
+        let load = self.load_report();
         let Context { heartbeat_interval, election_timeout, peers, transfers, .. } =
             &mut self.context;
         // If this process was paused, the peers' frames may not have been read yet.
@@ -465,7 +465,6 @@ impl Engine {
             accepts_quiescence: self.setup.is_quiescence_enabled,
             address: Arc::clone(&self.setup.address),
             load,
-            supports_extensions: true,
         };
         let is_slow_tick = self.ticks.is_multiple_of(SLOW_TICKS);
         peers.send_heartbeats(&heartbeat, is_slow_tick);

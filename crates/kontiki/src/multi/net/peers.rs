@@ -74,10 +74,6 @@ struct Peer {
     epoch: u64,
     accepts_quiescence: bool,
     load: Option<Load>,
-    /// Whether its heartbeats show that it cannot answer surveys.
-    is_outdated: bool,
-    /// Whether its heartbeats show that it ignores extensions.
-    lacks_extensions: bool,
     frames: [Vec<u8>; 3],
     backlog: Backlog,
     backlog_poll: Duration,
@@ -167,19 +163,6 @@ impl Peers {
 
     pub(crate) fn load(&self, host: HostId) -> Option<Load> {
         self.peers.get(&host)?.load
-    }
-
-    pub(crate) fn is_outdated(&self, host: HostId) -> bool {
-        self.is_healthy(host) && self.was_outdated(host)
-    }
-
-    /// Whether the peer's last heartbeat came from an earlier version.
-    pub(crate) fn was_outdated(&self, host: HostId) -> bool {
-        self.peers.get(&host).is_some_and(|peer| peer.is_outdated)
-    }
-
-    pub(crate) fn lacks_extensions(&self, host: HostId) -> bool {
-        self.peers.get(&host).is_some_and(|peer| peer.lacks_extensions)
     }
 
     pub(crate) fn presented_store(&self, host: HostId) -> Option<StoreId> {
@@ -305,9 +288,8 @@ impl Peers {
         }
         let peer = self.peers.get_mut(&host)?;
         peer.accepts_quiescence = heartbeat.accepts_quiescence;
-        (peer.load, peer.is_outdated) = (heartbeat.load, heartbeat.load.is_none());
+        peer.load = Some(heartbeat.load);
         peer.is_stalled = heartbeat.is_stalled;
-        peer.lacks_extensions = !heartbeat.supports_extensions;
         let is_healthy = peer.incarnation.is_some() && !peer.is_stalled;
         peer.set_health(host, is_healthy, &mut self.changes);
         let record = PeerRecord { store, address: heartbeat.address };

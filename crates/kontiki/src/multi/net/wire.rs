@@ -72,10 +72,7 @@ pub(crate) struct Heartbeat {
     pub(crate) is_stalled: bool,
     pub(crate) accepts_quiescence: bool,
     pub(crate) address: Arc<str>,
-    /// `None` from version 0.1.1, which neither balances leaders nor answers surveys.
-    pub(crate) load: Option<Load>,
-    /// Whether the sender handles [`GroupMessage::Extension`]. This follows `load`.
-    pub(crate) supports_extensions: bool,
+    pub(crate) load: Load,
 }
 
 /// What the peers need to know to balance leaders.
@@ -169,6 +166,9 @@ mod tag {
 const IS_STALLED: u64 = 1;
 const ACCEPTS_QUIESCENCE: u64 = 2;
 
+/// The last byte of a heartbeat. Without it, release 0.1.5 sends this host no extensions.
+const SUPPORTS_EXTENSIONS: u8 = 1;
+
 /// The tag and the length of an item.
 const ITEM_HEADER_BYTES: usize = 5;
 
@@ -192,22 +192,14 @@ impl Item {
     /// Returns the tag.
     fn encode_fields(&self, buf: &mut Vec<u8>) -> u8 {
         match self {
-            Self::Heartbeat(Heartbeat {
-                is_stalled,
-                accepts_quiescence,
-                address,
-                load,
-                supports_extensions,
-            }) => {
+            Self::Heartbeat(Heartbeat { is_stalled, accepts_quiescence, address, load }) => {
                 let stalled = u64::from(*is_stalled) * IS_STALLED;
                 put(buf, stalled + u64::from(*accepts_quiescence) * ACCEPTS_QUIESCENCE);
                 put_bytes(buf, address.as_bytes());
-                if let Some(Load { leaders, healthy_peers, accepts_leaders }) = *load {
-                    [leaders, healthy_peers, accepts_leaders.into()]
-                        .into_iter()
-                        .for_each(|it| put(buf, it));
-                    buf.push(u8::from(*supports_extensions));
-                }
+                put(buf, load.leaders);
+                put(buf, load.healthy_peers);
+                put(buf, load.accepts_leaders.into());
+                buf.push(SUPPORTS_EXTENSIONS);
                 tag::HEARTBEAT
             }
             Self::Address(host, address) => {
@@ -267,8 +259,7 @@ impl Item {
                     is_stalled: flags & IS_STALLED != 0,
                     accepts_quiescence: flags & ACCEPTS_QUIESCENCE != 0,
                     address: text(&mut reader)?,
-                    load: (!reader.0.is_empty()).then(|| load(&mut reader)).transpose()?,
-                    supports_extensions: !reader.0.is_empty() && reader.bool()?,
+                    load: load(&mut reader)?,
                 })
             }
             tag::ADDRESS => Self::Address(HostId(reader.number()?), text(&mut reader)?),
@@ -441,6 +432,19 @@ mod tests {
 
     const HEADER: Header = Header { store: StoreId(7), incarnation: u64::MAX, sequence: 300 };
 
+    fn heartbeat() -> Heartbeat {
+        let load = Load { leaders: 300, healthy_peers: 2, accepts_leaders: true };
+        Heartbeat { is_stalled: true, accepts_quiescence: false, address: "a:1".into(), load }
+    }
+
+    /// Release 0.1.5 takes the sender of a shorter heartbeat for an old host.
+    #[test]
+    fn a_heartbeat_has_every_released_field() {
+        let mut item = Vec::new();
+        Item::Heartbeat(heartbeat()).encode(&mut item);
+        assert_eq!(item, b"\x01\x0a\0\0\0\x01\x03a:1\xac\x02\x02\x01\x01");
+    }
+
     fn items() -> Vec<Item> {
         let route = Route { group: GroupId(u64::MAX), cluster: 9, from: NodeId(1), to: NodeId(4) };
         let offer = Offer { term: Term(3), last: EntryId::new(200, 3), serial: 5 };
@@ -462,15 +466,6 @@ mod tests {
             GroupMessage::ToReceiver(1, Bytes::from_static(b"chunk")),
             GroupMessage::ToSender(2, Bytes::new()),
         ];
-        let address: Arc<str> = "a:1".into();
-        let heartbeat = Heartbeat {
-            is_stalled: true,
-            accepts_quiescence: false,
-            address,
-            load: None,
-            supports_extensions: false,
-        };
-        let load = Some(Load { leaders: 300, healthy_peers: 2, accepts_leaders: true });
         let (group, host) = (GroupId(2), HostId(3));
         let placement = Placement {
             voters: vec![host, HostId(4)],
@@ -479,13 +474,12 @@ mod tests {
             leader: Some(host),
         };
         let mut items = vec![
-            Item::Heartbeat(Heartbeat { load, supports_extensions: true, ..heartbeat.clone() }),
+            Item::Heartbeat(heartbeat()),
             Item::Question(1, Question::Locate(group)),
             Item::Question(2, Question::Replace { lost: host, kinds: vec!["kv".into()] }),
             Item::Question(3, Question::Forget { host, is_confirmed: true }),
             Item::Answer(1, Answer { peers: vec![host], finding: Finding::Placed(placement) }),
             Item::Answer(2, Answer { peers: vec![], finding: Finding::AlreadyPlaced(group, host) }),
-            Item::Heartbeat(heartbeat),
             Item::Address(HostId(4), "b:2".into()),
             Item::WrongStore(StoreId(8)),
             Item::Query { id: 1, group: GroupId(2), kind: "kv".into() },

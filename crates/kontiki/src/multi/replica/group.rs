@@ -1,6 +1,6 @@
 //! One running group on a host: routes its messages, and charges it to the host's budgets.
 
-use std::{collections::BTreeMap, sync::Arc, task::Waker, time::Duration};
+use std::{sync::Arc, task::Waker, time::Duration};
 
 use kontiki_log::shared::{GroupId, HostId};
 use kontiki_raft::{
@@ -30,7 +30,6 @@ use crate::{
     },
     node_logic::lifecycle::space,
     runtime::event_loop::Next,
-    transport::Notice,
 };
 
 /// Routes to former members that are kept, because they may still lead or need their removal.
@@ -99,8 +98,6 @@ pub(crate) struct Group {
     /// A membership with a lower `next_id` is from before the group was recovered.
     pub(crate) founding_next_id: NodeId,
     routes: Vec<(NodeId, HostId)>,
-    /// The members that the core knows to ignore extensions, with their hosts.
-    without_extensions: BTreeMap<NodeId, HostId>,
     pub(crate) quiescence: Quiescence,
     pub(crate) hold: Hold,
     /// The term of the latest balancing transfer, and when to retry it if that term has not ended.
@@ -135,7 +132,6 @@ impl Group {
             committed: None,
             founding_next_id: NodeId(0),
             routes: Vec::new(),
-            without_extensions: BTreeMap::new(),
             quiescence: Quiescence::default(),
             hold: Hold::None,
             balancing_attempt: None,
@@ -350,7 +346,6 @@ impl Group {
             let bytes = self.instance.memory_bytes();
             context.memory.update(&mut self.memory, bytes, Account::Shared);
         }
-        self.note_upgrades(&context.peers);
         self.instance.set_allowance(context.memory.allowance(&self.memory));
         self.instance.control().set_write_window(context.admission.write_window());
         let is_full =
@@ -371,17 +366,6 @@ impl Group {
             Next::Wait(_) if self.commit_updates.needs_turn() => Next::Again,
             next => next,
         }
-    }
-
-    /// Resumes extensions to members whose hosts have been upgraded. No periodic report reveals that.
-    fn note_upgrades(&mut self, peers: &Peers) {
-        self.without_extensions.retain(|id, host| {
-            let is_upgraded = !peers.lacks_extensions(*host);
-            if is_upgraded {
-                self.instance.control().note_extension_supported(*id);
-            }
-            !is_upgraded
-        });
     }
 
     /// Passes the outputs to the shared resources. Returns whether they include an append request.
@@ -417,12 +401,7 @@ impl Group {
         }
         for (to, extension) in outputs.extensions.drain(..) {
             let Some(host) = self.host_of(to) else { continue };
-            if peers.lacks_extensions(host) {
-                self.without_extensions.insert(to, host);
-                self.instance.on_notice(now, Notice::ExtensionUnsupported(to));
-            } else {
-                peers.send_control(host, self.route_to(to), GroupMessage::Extension(extension));
-            }
+            peers.send_control(host, self.route_to(to), GroupMessage::Extension(extension));
         }
         for order in outputs.transfers.drain(..) {
             match order {

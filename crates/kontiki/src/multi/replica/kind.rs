@@ -1,8 +1,7 @@
 //! How the kind of a replica records that it is a witness.
 //!
 //! A witness has its group's kind with a reserved prefix. The registry, invitations and queries all
-//! carry the kind, so the distinction is durable. An earlier version finds no state machines under
-//! that name, so it neither creates nor opens the replica.
+//! carry the kind, so the distinction is durable.
 
 use std::sync::Arc;
 

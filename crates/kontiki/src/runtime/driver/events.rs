@@ -151,7 +151,6 @@ impl<S: StateMachine> Driver<S> {
             }
             Notice::Hashes { from, hashes } => return self.node.on_hashes(from, hashes),
             Notice::Extension { from, extension } => Input::Extension { from, extension },
-            Notice::ExtensionUnsupported(id) => Input::ExtensionUnsupported { id },
             Notice::SnapshotRefused(id) => return self.node.on_snapshot_refused(id),
             Notice::Exited(id) => Input::PeerExited { id },
             Notice::Unreachable(id) => Input::PeerUnreachable { id },

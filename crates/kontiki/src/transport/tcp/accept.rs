@@ -5,6 +5,7 @@
 
 use std::{
     collections::BTreeMap,
+    convert::Infallible,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -33,7 +34,9 @@ use super::{
     keepalive::Keepalive,
     lane::{LinkFrame, ReversePath, put_history},
     listener::Origin,
+    outdated::Outdated,
     stream::{Reader, Stream, Writer, split},
+    traffic::PeerCounts,
 };
 use crate::{
     Lane,
@@ -110,6 +113,8 @@ pub(super) enum End {
     Lineage(#[from] Conflict),
     #[error("one of the nodes has a membership from before the cluster grew")]
     RolledBack,
+    #[error(transparent)]
+    Outdated(#[from] Outdated),
 }
 
 /// Accepts connections until it is cancelled.
@@ -230,7 +235,7 @@ async fn run_channel(
         end = async {
             match channel {
                 Channel::Messages(lane) => {
-                    let keepalive = &Keepalive::new(shared.times.ping, false);
+                    let keepalive = &Keepalive::new(shared.times.ping);
                     let source = Source { from, last_active_ms: &last_active_ms, keepalive };
                     run_lane(stream, received, source, lane, shared).await
                 }
@@ -253,8 +258,13 @@ async fn run_channel(
                 peer = %from, %channel, %address, error, "connection closed",
             );
         }
-        // The node logs a rollback once, as a fence or a dispute.
-        End::Eof | End::Replaced | End::Closed | End::RolledBack | End::Io(_) => {
+        // A rollback is logged once, as a fence or a dispute, and so is an outdated peer.
+        End::Eof
+        | End::Replaced
+        | End::Closed
+        | End::RolledBack
+        | End::Outdated(_)
+        | End::Io(_) => {
             let error = with_causes(&end);
             tracing::debug!(
                 peer = %from, %channel, %address, error, "connection closed",
@@ -272,22 +282,30 @@ async fn run_lane(
     shared: &Shared,
 ) -> End {
     let (mut reader, writer) = split(stream);
+    let checked = tokio::select! {
+        biased;
+        checked = check_level(&mut reader, &mut received, source, shared) => checked,
+        error = source.keepalive.expired() => Err(End::Io(error)),
+    };
+    if let Err(end) = checked {
+        if matches!(end, End::Outdated(_)) {
+            shared.outdated.on_refused(source.from.get());
+            // The peer was welcomed, so it would reconnect without a backoff.
+            drop(timeout(OUTDATED_DELAY, io::copy(&mut reader, &mut io::sink())).await);
+        }
+        return end;
+    }
+    shared.outdated.on_accepted(source.from.get());
     let writer = Arc::new(Mutex::new(writer));
     let (_keep, ended) = oneshot::channel::<()>();
-    let mut reverse_path = Some(ReversePath { writer: Arc::clone(&writer), ended });
-    let mut on_frame = |frame| {
-        if let LinkFrame::Listens { level } = frame
-            && let Some(reverse_path) = reverse_path.take()
-        {
-            if handshake::EXTENSION_LEVEL <= level {
-                source.keepalive.enable();
-            }
-            shared.table().offer(source.from, lane, reverse_path, level);
-        }
-    };
+    if let Some(lane) = shared.table().lane(source.from, lane) {
+        lane.offer(ReversePath { writer: Arc::clone(&writer), ended });
+    }
+    // A peer that has connected sends its snapshots itself.
+    let mut on_fetch = || {};
     let end = tokio::select! {
         biased;
-        end = receive(&mut reader, &mut received, source, shared, &mut on_frame) => end,
+        end = receive(&mut reader, &mut received, source, shared, &mut on_fetch) => end,
         error = source.keepalive.echo(&writer) => End::Io(error),
     };
     if matches!(end, End::RolledBack) {
@@ -295,6 +313,27 @@ async fn run_lane(
         drop(timeout(HISTORY_TIMEOUT, return_history(&mut reader, &writer, shared)).await);
     }
     end
+}
+
+/// How long the connection of an outdated peer stays open. Its input is discarded.
+const OUTDATED_DELAY: Duration = Duration::from_secs(1);
+
+/// Reads the first frame of a lane, which has the level that a hello lacks.
+async fn check_level(
+    reader: &mut Reader,
+    received: &mut BytesMut,
+    source: Source<'_>,
+    shared: &Shared,
+) -> Result<(), End> {
+    loop {
+        if let Some(payload) = take_frame(received, shared.local.message_bytes_max)? {
+            return match LinkFrame::decode(&payload) {
+                Some(LinkFrame::Listens { level }) if handshake::LEVEL_MIN <= level => Ok(()),
+                _ => Err(Outdated.into()),
+            };
+        }
+        read_more(reader, received, source, shared, &shared.traffic.with(source.from)).await?;
+    }
 }
 
 /// How long a rolled-back peer has to read the history that fences it.
@@ -382,20 +421,21 @@ pub(super) struct Source<'a> {
     pub(super) keepalive: &'a Keepalive,
 }
 
-/// Delivers messages to the node until the connection ends or falls silent. Passes transport-level
-/// frames to `on_frame`.
+/// Delivers messages to the node until the connection ends or falls silent. Calls `on_fetch` when
+/// the peer asks this node to fetch a snapshot.
 pub(super) async fn receive<R: AsyncRead + Unpin>(
     stream: &mut R,
     received: &mut BytesMut,
     source: Source<'_>,
     shared: &Shared,
-    on_frame: &mut (dyn FnMut(LinkFrame) + Send),
+    on_fetch: &mut (dyn FnMut() + Send),
 ) -> End {
     tokio::select! {
         biased;
-        result = receive_all(stream, received, source, shared, on_frame) => match result {
-            Ok(end) | Err(end) => end,
-        },
+        result = receive_all(stream, received, source, shared, on_fetch) => {
+            let Err(end) = result;
+            end
+        }
         error = source.keepalive.expired() => End::Io(error),
     }
 }
@@ -405,9 +445,9 @@ async fn receive_all<R: AsyncRead + Unpin>(
     received: &mut BytesMut,
     source: Source<'_>,
     shared: &Shared,
-    on_frame: &mut (dyn FnMut(LinkFrame) + Send),
-) -> Result<End, End> {
-    let Source { from, last_active_ms, keepalive } = source;
+    on_fetch: &mut (dyn FnMut() + Send),
+) -> Result<Infallible, End> {
+    let from = source.from;
     let counts = shared.traffic.with(from);
     loop {
         while let Some(payload) = take_frame(received, shared.local.message_bytes_max)? {
@@ -419,10 +459,9 @@ async fn receive_all<R: AsyncRead + Unpin>(
                             return Err(End::RolledBack);
                         }
                     }
-                    LinkFrame::Listens { level } => shared.on_level(level),
-                    LinkFrame::Fetch | LinkFrame::Ping => {}
+                    LinkFrame::Fetch => on_fetch(),
+                    LinkFrame::Listens { .. } | LinkFrame::Ping => {}
                 }
-                on_frame(frame);
                 continue;
             }
             if codec::is_hashes(&payload) {
@@ -436,13 +475,25 @@ async fn receive_all<R: AsyncRead + Unpin>(
             let message = codec::decode(payload)?;
             shared.inbox.deliver(from, message).await.map_err(|_| End::Closed)?;
         }
-        make_room(received);
-        match keepalive.read(stream, received).await? {
-            0 => return Ok(End::Eof),
-            bytes => counts.received(bytes),
-        }
-        last_active_ms.store(shared.uptime_ms(), Ordering::Relaxed);
+        read_more(stream, received, source, shared, &counts).await?;
     }
+}
+
+/// Appends further input to `received`, and records the activity.
+async fn read_more<R: AsyncRead + Unpin>(
+    stream: &mut R,
+    received: &mut BytesMut,
+    source: Source<'_>,
+    shared: &Shared,
+    counts: &PeerCounts,
+) -> Result<(), End> {
+    make_room(received);
+    match source.keepalive.read(stream, received).await? {
+        0 => return Err(End::Eof),
+        bytes => counts.received(bytes),
+    }
+    source.last_active_ms.store(shared.uptime_ms(), Ordering::Relaxed);
+    Ok(())
 }
 
 /// Makes room for the rest of a frame at once, so that its start is moved only once.

@@ -12,7 +12,7 @@ use kontiki_log::{decode_membership, encode_membership};
 use kontiki_raft::{Membership, NodeId, StoreId};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use super::identity::Inquiry;
+use super::{identity::Inquiry, outdated::Outdated};
 pub(crate) use crate::node_logic::lifecycle::admission::Refusal;
 use crate::{
     Lane,
@@ -29,30 +29,12 @@ const MAGIC: [u8; 8] = *b"kontiki\0";
 /// The peer protocol version, which covers the handshake and all later messages.
 pub(crate) const VERSION: u8 = 3;
 
-/// The supported extensions of version 3. Sent in a field of the welcome that older nodes set to 0
-/// and ignore.
-///
-/// Level 1 caches responses to entries applied before the leader's reply, so one
-/// [`Body::ProposeReply`](kontiki_raft::Body::ProposeReply) is enough. Level 2 compares [state
-/// hashes](crate::AppliedHash). Level 3 can send on an inbound connection whose peer
-/// [listens](super::lane::LISTENS). Level 4 [fetches](super::lane::FETCH) snapshots from peers that
-/// cannot connect to it. Level 5 is [`LINEAGE_LEVEL`] and [`EXTENSION_LEVEL`]. Level 6 is
-/// [`HISTORY_LEVEL`].
+/// The supported extensions of version 3. Sent in the welcome, and after
+/// [`LISTENS`](super::lane::LISTENS). Release 0.1.5 turns checks off for a peer that sends less.
 pub(crate) const LEVEL: u64 = 6;
 
-/// The level from which a peer accepts state hashes.
-pub(crate) const HASHES_LEVEL: u64 = 2;
-
-/// The level from which a peer accepts an [`Extension`](crate::Extension), and exchanges
-/// [pings](super::keepalive).
-pub(crate) const EXTENSION_LEVEL: u64 = 5;
-
-/// The level from which a peer exchanges its [`Lineage`](super::lane::LINEAGE) and handles an
-/// [`Inquiry`].
-pub(crate) const LINEAGE_LEVEL: u64 = 5;
-
-/// The level from which a peer accepts a [history](super::lane::HISTORY).
-pub(crate) const HISTORY_LEVEL: u64 = 6;
+/// The level of release 0.1.4. A peer below it is refused.
+pub(crate) const LEVEL_MIN: u64 = 6;
 
 /// Maximum size of a handshake request or of the reply to a hello.
 const HANDSHAKE_BYTES_MAX: usize = 512;
@@ -127,7 +109,7 @@ pub(crate) struct Welcome {
     pub(crate) store: StoreId,
     /// See [`LEVEL`].
     pub(crate) level: u64,
-    /// Sent in the last of the reply's integers, which earlier levels reserve.
+    /// Sent as 0 if it is unknown.
     pub(crate) lineage: Option<u64>,
 }
 
@@ -174,6 +156,8 @@ pub(crate) enum HandshakeError {
     Refused(Refusal),
     #[error(transparent)]
     Lineage(#[from] Conflict),
+    #[error(transparent)]
+    Outdated(#[from] Outdated),
 }
 
 impl HandshakeError {

@@ -37,25 +37,14 @@ const ECHOED_INTERVALS_MAX: u32 = 2;
 #[derive(Debug)]
 pub(crate) struct Keepalive {
     interval: Duration,
-    /// Whether the peer is known to send and accept pings.
-    is_enabled: AtomicBool,
     /// Whether a read is pending. While the node applies backpressure, silence means nothing.
     is_reading: AtomicBool,
     silent_intervals: AtomicU32,
 }
 
 impl Keepalive {
-    pub(crate) fn new(interval: Duration, is_enabled: bool) -> Self {
-        Self {
-            interval,
-            is_enabled: AtomicBool::new(is_enabled),
-            is_reading: AtomicBool::new(false),
-            silent_intervals: AtomicU32::new(0),
-        }
-    }
-
-    pub(crate) fn enable(&self) {
-        self.is_enabled.store(true, Ordering::Relaxed);
+    pub(crate) fn new(interval: Duration) -> Self {
+        Self { interval, is_reading: AtomicBool::new(false), silent_intervals: AtomicU32::new(0) }
     }
 
     /// Reads from the connection, and records that it is alive.
@@ -76,8 +65,7 @@ impl Keepalive {
         let mut ticks = ticks(self.interval);
         loop {
             ticks.tick().await;
-            if self.is_enabled.load(Ordering::Relaxed)
-                && self.is_reading.load(Ordering::Relaxed)
+            if self.is_reading.load(Ordering::Relaxed)
                 && SILENT_INTERVALS_MAX <= self.silent_intervals.fetch_add(1, Ordering::Relaxed)
             {
                 return io::Error::new(io::ErrorKind::TimedOut, "the peer has stopped sending");
@@ -93,8 +81,7 @@ impl Keepalive {
         let mut ticks = ticks(self.interval);
         loop {
             ticks.tick().await;
-            if self.is_enabled.load(Ordering::Relaxed)
-                && self.silent_intervals.load(Ordering::Relaxed) <= ECHOED_INTERVALS_MAX
+            if self.silent_intervals.load(Ordering::Relaxed) <= ECHOED_INTERVALS_MAX
                 && let Ok(mut writer) = writer.try_lock()
                 && let Err(error) = writer.write_all(&frame).await.and(writer.flush().await)
             {
@@ -124,14 +111,10 @@ mod tests {
     const MINUTE: Duration = Duration::from_secs(60);
 
     #[tokio::test(start_paused = true)]
-    async fn silence_counts_only_while_a_read_is_pending_and_the_peer_pings() {
+    async fn silence_counts_only_while_a_read_is_pending() {
         let (mut reader, _writer) = duplex(64);
         let mut buf = BytesMut::new();
-        let old_peer = Keepalive::new(PING_INTERVAL, false);
-        drop(timeout(PING_INTERVAL, old_peer.read(&mut reader, &mut buf)).await);
-        assert!(timeout(MINUTE, old_peer.expired()).await.is_err());
-
-        let keepalive = Keepalive::new(PING_INTERVAL, true);
+        let keepalive = Keepalive::new(PING_INTERVAL);
         assert!(timeout(MINUTE, keepalive.expired()).await.is_err(), "under backpressure");
         let started = Instant::now();
         tokio::select! {

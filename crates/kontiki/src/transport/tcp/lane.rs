@@ -28,11 +28,10 @@ use super::{
     accept::{self, Source},
     addresses::{PeerAddresses, Race},
     bulk,
-    handshake::{
-        self, Channel, EXTENSION_LEVEL, HISTORY_LEVEL, HandshakeError, LINEAGE_LEVEL, Welcome,
-    },
+    handshake::{self, Channel, HandshakeError, Welcome},
     keepalive::{self, Keepalive, PING},
     outage::Outage,
+    outdated::Outdated,
     stream::{Reader, Stream, Writer, split},
     traffic::PeerCounts,
 };
@@ -47,16 +46,10 @@ use crate::{
 #[derive(Debug)]
 pub(super) struct LaneSender {
     queue: mpsc::Sender<Message>,
-    frames: mpsc::Sender<OptionalFrame>,
+    /// Frames other than Raft messages.
+    frames: mpsc::Sender<Bytes>,
     gauge: Arc<LaneState>,
     queue_bytes_max: usize,
-}
-
-/// A frame other than a Raft message, which is dropped unless the peer has reached `level`.
-#[derive(Debug)]
-struct OptionalFrame {
-    level: u64,
-    payload: Bytes,
 }
 
 /// State shared by both ends of the queue.
@@ -98,7 +91,7 @@ pub(super) struct LaneTask {
     addresses: Arc<PeerAddresses>,
     lane: Lane,
     queue: mpsc::Receiver<Message>,
-    frames: mpsc::Receiver<OptionalFrame>,
+    frames: mpsc::Receiver<Bytes>,
     gauge: Arc<LaneState>,
     counts: Arc<PeerCounts>,
     /// Encoded frames for the next write.
@@ -111,13 +104,9 @@ pub(super) struct LaneTask {
     outage: Outage,
 }
 
-/// The level from which a peer can send on inbound connections.
-pub(super) const REVERSE_PATH_LEVEL: u64 = 3;
-/// A transport-level frame: the sender also reads from this connection. From [`FETCH_LEVEL`] on,
-/// the sender's level follows.
+/// The first frame on a lane, followed by the sender's [level](handshake::LEVEL). The sender also
+/// reads from this connection.
 pub(super) const LISTENS: &[u8] = b"listens";
-/// The level from which a peer can fetch snapshots.
-const FETCH_LEVEL: u64 = 4;
 /// A transport-level frame that asks the peer to connect and fetch a snapshot.
 pub(super) const FETCH: &[u8] = b"fetch";
 /// A transport-level frame with what the sender knows about its cluster's lineage. It precedes all
@@ -128,7 +117,7 @@ pub(super) const LINEAGE: &[u8] = b"lineage";
 pub(super) const HISTORY: &[u8] = b"history";
 /// Queue capacity per lane. Larger than the replication window.
 const QUEUE_MAX: usize = 1024;
-/// Queue capacity for optional frames. It exceeds a follower's read requests in flight. Frames are
+/// Queue capacity for other frames. It exceeds a follower's read requests in flight. Frames are
 /// repeated, so a drop only causes a delay.
 const FRAMES_MAX: usize = 32;
 /// Byte limit per lane: two replication windows. A single larger message is also accepted.
@@ -207,19 +196,9 @@ impl LaneSender {
         Backlog { count, bytes }
     }
 
-    /// Queues a frame for a peer of at least `level`, unless the lane is disconnected or full.
-    pub(super) fn send_frame(&self, level: u64, payload: Bytes) {
-        if self.gauge.is_connected.load(Ordering::Relaxed) {
-            drop(self.frames.try_send(OptionalFrame { level, payload }));
-        }
-    }
-
-    /// Asks a peer at `level` to fetch a snapshot. Returns `false` if that is not possible.
-    pub(super) fn ask_to_fetch(&self, level: u64) -> bool {
-        let frame = OptionalFrame { level: FETCH_LEVEL, payload: Bytes::from_static(FETCH) };
-        FETCH_LEVEL <= level
-            && self.gauge.is_connected.load(Ordering::Relaxed)
-            && self.frames.try_send(frame).is_ok()
+    /// Queues a frame. Returns `false` if the lane is disconnected or full.
+    pub(super) fn send_frame(&self, payload: Bytes) -> bool {
+        self.is_connected() && self.frames.try_send(payload).is_ok()
     }
 
     /// Queues a message, or returns it on failure.
@@ -249,7 +228,8 @@ impl LaneTask {
             let started = Instant::now();
             let connected = self.connect().await;
             // Such a peer accepts every attempt and dials back, so the two would wake each other.
-            let is_foreign = matches!(connected, Err(HandshakeError::Lineage(_)));
+            let is_foreign =
+                matches!(connected, Err(HandshakeError::Lineage(_) | HandshakeError::Outdated(_)));
             let end = match connected {
                 Ok((reader, mut writer, received)) => {
                     let ended = listen(Arc::clone(&self.shared), self.peer, reader, received);
@@ -346,18 +326,10 @@ impl LaneTask {
             race.stop_at_last_address();
         }
         let (mut stream, received) = dial_with(&self.shared, self.peer, race, channel).await?;
-        let level = self.shared.table().level(self.peer);
-        if REVERSE_PATH_LEVEL <= level {
-            let mut out = Vec::new();
-            frame::put_frame(&mut out, |out| {
-                out.extend_from_slice(LISTENS);
-                if FETCH_LEVEL <= level {
-                    codec::put(out, handshake::LEVEL);
-                }
-            });
-            stream.write_all(&out).await?;
-            stream.flush().await?;
-        }
+        let mut out = Vec::new();
+        put_listens(&mut out);
+        stream.write_all(&out).await?;
+        stream.flush().await?;
         let (reader, writer) = split(stream);
         Ok((reader, writer, received))
     }
@@ -375,24 +347,23 @@ impl LaneTask {
                 biased;
                 Ok(()) = record.changed() => {
                     let lineage = record.borrow_and_update().lineage;
-                    self.put_lineage(lineage);
+                    put_lineage(&mut self.out, lineage);
                 }
                 Ok(()) = summary.changed() => {
                     let history = summary.borrow_and_update().history;
-                    self.put_history(history);
+                    // A history without marks proves nothing, and the receiver keeps none.
+                    if history != History::default() {
+                        put_history(&mut self.out, history);
+                    }
                 }
                 // These come first, so that a busy queue does not starve them.
-                Some(OptionalFrame { level, payload }) = self.frames.recv() => {
-                    if level <= self.shared.table().level(self.peer) {
-                        frame::put_frame(&mut self.out, |out| out.extend_from_slice(&payload));
-                    }
+                Some(payload) = self.frames.recv() => {
+                    frame::put_frame(&mut self.out, |out| out.extend_from_slice(&payload));
                 }
                 count = self.queue.recv_many(&mut messages, QUEUE_MAX) => if count == 0 {
                     return Ok(());
                 },
-                _ = pings.tick() => if EXTENSION_LEVEL <= self.shared.table().level(self.peer) {
-                    keepalive::put_ping(&mut self.out);
-                },
+                _ = pings.tick() => keepalive::put_ping(&mut self.out),
             }
             let bytes = messages.iter().map(message_bytes).sum();
             self.gauge.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
@@ -409,22 +380,6 @@ impl LaneTask {
             self.counts.sent(self.out.len());
             self.out.clear();
             self.out.shrink_to(KEPT_BYTES);
-        }
-    }
-
-    fn put_lineage(&mut self, lineage: Lineage) {
-        if LINEAGE_LEVEL <= self.shared.table().level(self.peer) {
-            frame::put_frame(&mut self.out, |out| {
-                out.extend_from_slice(LINEAGE);
-                lineage.encode(out);
-            });
-        }
-    }
-
-    fn put_history(&mut self, history: History) {
-        // A history without marks proves nothing, and the receiver keeps none.
-        if history != History::default() && HISTORY_LEVEL <= self.shared.table().level(self.peer) {
-            put_history(&mut self.out, history);
         }
     }
 
@@ -455,8 +410,10 @@ impl LaneTask {
     /// Logs a connection error once, and acts on a refusal.
     fn report(&mut self, error: &HandshakeError) {
         let peer = self.peer;
-        if let HandshakeError::Refused(refusal) = error {
-            self.shared.on_rejected(peer, refusal);
+        match error {
+            HandshakeError::Refused(refusal) => self.shared.on_rejected(peer, refusal),
+            HandshakeError::Outdated(_) => return self.shared.outdated.on_refused(peer.get()),
+            _ => {}
         }
         let text = crate::error::with_causes(error);
         let (address, lane) = (&self.address, self.lane);
@@ -525,8 +482,22 @@ impl LinkFrame {
             return None;
         }
         let mut reader = codec::Reader(payload.slice(LISTENS.len()..));
-        Some(Self::Listens { level: reader.number().unwrap_or(REVERSE_PATH_LEVEL) })
+        Some(Self::Listens { level: reader.number().unwrap_or(0) })
     }
+}
+
+pub(super) fn put_listens(out: &mut Vec<u8>) {
+    frame::put_frame(out, |out| {
+        out.extend_from_slice(LISTENS);
+        codec::put(out, handshake::LEVEL);
+    });
+}
+
+pub(super) fn put_lineage(out: &mut Vec<u8>, lineage: Lineage) {
+    frame::put_frame(out, |out| {
+        out.extend_from_slice(LINEAGE);
+        lineage.encode(out);
+    });
 }
 
 pub(super) fn put_history(out: &mut Vec<u8>, history: History) {
@@ -540,17 +511,10 @@ pub(super) fn put_history(out: &mut Vec<u8>, history: History) {
 /// connect to this node.
 async fn listen(shared: Arc<Shared>, peer: NodeId, mut reader: Reader, mut received: BytesMut) {
     let last_active_ms = AtomicU64::new(0);
-    let mut on_frame = |frame| match frame {
-        LinkFrame::Fetch => bulk::start_fetch(&shared, peer),
-        LinkFrame::Listens { .. }
-        | LinkFrame::Lineage(_)
-        | LinkFrame::History(_)
-        | LinkFrame::Ping => {}
-    };
-    let has_pings = EXTENSION_LEVEL <= shared.table().level(peer);
-    let keepalive = Keepalive::new(shared.times.ping, has_pings);
+    let mut on_fetch = || bulk::start_fetch(&shared, peer);
+    let keepalive = Keepalive::new(shared.times.ping);
     let source = Source { from: peer, last_active_ms: &last_active_ms, keepalive: &keepalive };
-    accept::receive(&mut reader, &mut received, source, &shared, &mut on_frame).await;
+    accept::receive(&mut reader, &mut received, source, &shared, &mut on_fetch).await;
 }
 
 /// Exponential backoff with jitter, so that nodes do not reconnect in lockstep.
@@ -653,13 +617,14 @@ async fn dial_with(
 /// Checks the node that has accepted a connection to `peer`.
 async fn verify(shared: &Shared, peer: NodeId, welcome: Welcome) -> Result<(), HandshakeError> {
     let Welcome { store, level, lineage } = welcome;
+    if level < handshake::LEVEL_MIN {
+        return Err(Outdated.into());
+    }
+    shared.outdated.on_accepted(peer.get());
     // The store comes first: a wiped node has another lineage too, and must be told that it is wiped.
     shared.check_store(peer, store).await.map_err(HandshakeError::Refused)?;
     shared.on_lineage(peer, Lineage::of_welcome(lineage))?;
-    shared.on_level(level);
     shared.on_accepted(peer);
-    let mut table = shared.table();
-    table.set_level(peer, level);
-    table.set_store(peer, store);
+    shared.table().set_store(peer, store);
     Ok(())
 }

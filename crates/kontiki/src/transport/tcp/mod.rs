@@ -22,6 +22,7 @@ pub(crate) mod keepalive;
 pub(crate) mod lane;
 mod listener;
 pub(crate) mod outage;
+pub(crate) mod outdated;
 mod peers;
 pub(crate) mod stream;
 mod supplied;
@@ -49,8 +50,9 @@ use crate::{
     node_logic::lifecycle::dispute::Responses,
     transport::{StoreCheck, current_group, guard::Guard},
 };
-use handshake::{Channel, EXTENSION_LEVEL, HASHES_LEVEL, HandshakeError, Hello, Refusal};
+use handshake::{Channel, HandshakeError, Hello, Refusal};
 use lane::NotQueued;
+use outdated::OutdatedPeers;
 use peers::Table;
 use traffic::Traffic;
 
@@ -199,6 +201,7 @@ struct Shared {
     tasks: Mutex<Option<JoinSet<()>>>,
     /// Rejections that have been logged.
     refused: Mutex<BTreeSet<(Option<IpAddr>, String)>>,
+    outdated: OutdatedPeers,
 }
 
 /// Timeouts and intervals.
@@ -377,6 +380,7 @@ impl TcpLinks {
             invited: bulk::Invited::default(),
             tasks: Mutex::new(Some(JoinSet::new())),
             refused: Mutex::default(),
+            outdated: OutdatedPeers::default(),
         });
         shared.set_members(&membership);
         shared.spawn(Arc::clone(&shared.guard).keep_saved());
@@ -404,14 +408,6 @@ impl Links for TcpLinks {
             self.shared.inbox.not_sent(to, message);
             return;
         };
-        if let (Body::ProposeReply(_), Some(append)) = (&message.body, table.lane(to, Lane::Append))
-            && table.level(to) < 1
-        {
-            // A peer below level 1 reports `Unknown` if it applies the entry before receiving this
-            // reply. A copy on the append lane precedes the commit index update. If sending the
-            // copy fails, the original is still sent.
-            drop(append.send(message.clone()));
-        }
         let mut sent = lane.send(message);
         if let Err(NotQueued::Unconnected(message)) = sent {
             sent = match (Lane::of(&message), table.lane(to, Lane::Append)) {
@@ -466,19 +462,19 @@ impl Links for TcpLinks {
         encode_hashes(hashes, &mut encoded);
         let encoded = Bytes::from(encoded);
         let table = self.shared.table();
-        table.data_node_lanes().for_each(|lane| lane.send_frame(HASHES_LEVEL, encoded.clone()));
+        for lane in table.data_node_lanes() {
+            lane.send_frame(encoded.clone());
+        }
     }
 
     fn send_extension(&mut self, to: NodeId, extension: &Extension) -> bool {
         let table = self.shared.table();
-        // The level of a disconnected peer is unknown, because it may be restarting.
-        let Some(lane) = table.lane(to, Lane::Control).filter(|lane| lane.is_connected()) else {
-            return true;
-        };
-        let mut encoded = Vec::new();
-        encode_extension(extension, &mut encoded);
-        lane.send_frame(EXTENSION_LEVEL, encoded.into());
-        EXTENSION_LEVEL <= table.level(to)
+        if let Some(lane) = table.lane(to, Lane::Control) {
+            let mut encoded = Vec::new();
+            encode_extension(extension, &mut encoded);
+            lane.send_frame(encoded.into());
+        }
+        true
     }
 
     fn backlogs(&self) -> Vec<PeerBacklog> {

@@ -18,7 +18,7 @@ use super::{
     accept::Incoming,
     addresses::PeerAddresses,
     handshake::{Channel, HandshakeError, Hello, Introduction, Refusal},
-    lane::{LaneSender, ReversePath},
+    lane::LaneSender,
 };
 use crate::{
     Backlog, DiscoverError, Discovered, Lane, Local, node_logic::lifecycle::join::overlap,
@@ -40,8 +40,6 @@ struct Peer {
     address: String,
     addresses: Arc<PeerAddresses>,
     standing: PeerState,
-    /// The protocol level that the peer last reported.
-    level: u64,
     /// The process that last connected under this ID.
     incarnation: Option<u64>,
     /// The store ID of the latest handshake.
@@ -74,13 +72,6 @@ impl Table {
         })
     }
 
-    /// Records a peer's protocol level.
-    pub(super) fn set_level(&mut self, id: NodeId, level: u64) {
-        if let Some(peer) = self.peers.get_mut(&id) {
-            peer.level = level;
-        }
-    }
-
     /// Records the store ID with which a peer was admitted.
     pub(super) fn set_store(&mut self, id: NodeId, store: StoreId) {
         if let Some(peer) = self.peers.get_mut(&id) {
@@ -98,11 +89,6 @@ impl Table {
                 self.incoming.close(member.id);
             }
         }
-    }
-
-    /// A peer's protocol level, or 0 if unknown.
-    pub(super) fn level(&self, id: NodeId) -> u64 {
-        self.peers.get(&id).map_or(0, |peer| peer.level)
     }
 
     /// The lanes for control messages to the members that have a state.
@@ -136,14 +122,6 @@ impl Table {
     pub(super) fn wake_lanes(&self, id: NodeId) {
         if let Some(peer) = self.peers.get(&id) {
             peer.lanes.iter().for_each(LaneSender::wake);
-        }
-    }
-
-    /// Registers an inbound connection on which the peer listens.
-    pub(super) fn offer(&mut self, id: NodeId, lane: Lane, reverse_path: ReversePath, level: u64) {
-        self.set_level(id, level);
-        if let Some(lane) = self.lane(id, lane) {
-            lane.offer(reverse_path);
         }
     }
 
@@ -313,7 +291,7 @@ impl Shared {
         let address = address.to_owned();
         // Its inbound connections stay open.
         let store = table.peers.get(&id).and_then(|peer| peer.store);
-        let peer = Peer { address, addresses, standing, level: 0, incarnation: None, store, lanes };
+        let peer = Peer { address, addresses, standing, incarnation: None, store, lanes };
         table.peers.insert(id, peer);
     }
 }

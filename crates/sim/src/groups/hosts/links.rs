@@ -23,32 +23,6 @@ pub struct Links {
     pub jitter: Duration,
     /// The additional delay of every frame.
     pub delay: Duration,
-    /// The hosts that act like version 0.1.2, which neither announces nor receives extensions.
-    pub without_extensions: BTreeSet<u64>,
-}
-
-/// The layout of a frame, from `docs/internals/peer-protocol.md`.
-const SEQUENCE_OFFSET: usize = 16;
-const ITEM_HEADER_BYTES: usize = 5;
-const HEARTBEAT: u8 = 1;
-const EXTENSION: u8 = 30;
-const UNKNOWN: u8 = u8::MAX;
-
-impl Links {
-    /// Edits the items of a frame that an earlier version would not have sent or understood.
-    fn downgrade(&self, from: u64, to: u64, frame: &mut [u8]) {
-        let sequence = frame[SEQUENCE_OFFSET..].iter().take_while(|byte| 0x80 <= **byte);
-        let mut at = SEQUENCE_OFFSET + sequence.count() + 1;
-        while let Some(&[tag, a, b, c, d]) = frame.get(at..at + ITEM_HEADER_BYTES) {
-            let end = at + ITEM_HEADER_BYTES + u32::from_le_bytes([a, b, c, d]) as usize;
-            match tag {
-                HEARTBEAT if self.without_extensions.contains(&from) => frame[end - 1] = 0,
-                EXTENSION if self.without_extensions.contains(&to) => frame[at] = UNKNOWN,
-                _ => {}
-            }
-            at = end;
-        }
-    }
 }
 
 impl Hosts {
@@ -66,13 +40,10 @@ impl Hosts {
         }
     }
 
-    fn forward(&mut self, from: u64, to: u64, lane: HostLane, mut frame: Vec<u8>) {
+    fn forward(&mut self, from: u64, to: u64, lane: HostLane, frame: Vec<u8>) {
         self.sent_bytes += frame.len() as u64;
         if self.links.cut.contains(&(from, to)) || self.draws.percent(self.links.loss_percent) {
             return;
-        }
-        if !self.links.without_extensions.is_empty() {
-            self.links.downgrade(from, to, &mut frame);
         }
         let is_duplicated = self.draws.percent(self.links.duplicate_percent);
         let duplicate = is_duplicated.then(|| self.after(Duration::from_secs(3)));

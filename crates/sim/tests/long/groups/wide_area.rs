@@ -22,23 +22,6 @@ fn read_round_trips(cluster: &mut Cluster, host: u64) -> u128 {
 }
 
 #[test]
-fn a_read_takes_two_round_trips_until_the_leaders_host_is_upgraded() {
-    let mut cluster = Cluster::idle(1);
-    let leader = cluster.leader(1);
-    cluster.hosts.links.delay = ROUND_TRIP / 2;
-    cluster.hosts.links.without_extensions.insert(leader);
-    cluster.run(1_000);
-    assert_eq!([(); 2].map(|()| read_round_trips(&mut cluster, after(leader))), [2, 2]);
-    cluster.hosts.links.without_extensions.clear();
-    cluster.run(1_000);
-    assert_eq!(read_round_trips(&mut cluster, after(leader)), 1);
-    // Before a heartbeat has revealed a rollback, the request is lost, and its retry is ordinary.
-    cluster.hosts.links.without_extensions.insert(leader);
-    assert_eq!(read_round_trips(&mut cluster, after(leader)), 4);
-    assert_eq!(cluster.leader(1), leader);
-}
-
-#[test]
 fn a_read_at_a_follower_takes_one_round_trip_and_wakes_only_its_group() {
     let mut cluster = Cluster::idle(3);
     cluster.hosts.links.delay = ROUND_TRIP / 2;

@@ -114,12 +114,8 @@ impl Engine {
     }
 
     fn maybe_complete_query(&mut self, now: Timestamp, id: u64) {
-        let local = Local {
-            identity: self.identity,
-            peers: &self.context.peers,
-            entries: &self.entries,
-            groups: &self.groups,
-        };
+        let local =
+            Local { identity: self.identity, peers: &self.context.peers, entries: &self.entries };
         if let Some((request, genesis)) = self.queries.presence.take_outcome(now, id, &local) {
             self.on_query_outcome(request, genesis);
         }

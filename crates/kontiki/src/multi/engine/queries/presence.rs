@@ -14,9 +14,8 @@ use crate::{
             peers::Peers,
             wire::{Item, Presence},
         },
-        replica::{group::Group, kind, placement},
+        replica::{kind, placement},
     },
-    runtime::scheduler::Scheduler,
 };
 
 /// The replicas that a caller is about to create.
@@ -44,7 +43,6 @@ pub(super) struct Local<'a> {
     pub(super) identity: HostIdentity,
     pub(super) peers: &'a Peers,
     pub(super) entries: &'a BTreeMap<GroupId, Entry>,
-    pub(super) groups: &'a Scheduler<Group>,
 }
 
 /// The requests that wait for responses, by query ID.
@@ -120,7 +118,6 @@ impl Query {
         let founders: Option<Vec<_>> =
             hosts.iter().map(|&host| Some((host, local.store_of(host)?))).collect();
         let genesis = founders.map(|founders| placement::genesis(&founders, *witness));
-        self.check_witness_support(local)?;
         self.check_responses(genesis.as_ref(), local)?;
         // Founders that are down get their replicas when they return.
         let has_quorum = 2 * self.silent().count() < hosts.len();
@@ -165,25 +162,6 @@ impl Query {
             }
         }
         Ok(())
-    }
-
-    /// An earlier version would treat a witness as a data replica.
-    fn check_witness_support(&self, local: &Local<'_>) -> Result<(), GroupError> {
-        let Request { group, hosts, witness, .. } = &self.request;
-        let running = local.groups.get(*group);
-        if witness.is_none() && !running.is_some_and(|group| group.membership.has_witness()) {
-            return Ok(());
-        }
-        if let Some(witness) = *witness
-            && self.responses.get(&witness) == Some(&Presence::UnknownKind)
-        {
-            return Err(GroupError::Outdated(witness));
-        }
-        // A data replica can still be moved away from an outdated host.
-        let members = running.filter(|_| witness.is_some()).into_iter().flat_map(Group::others);
-        let mut involved = members.map(|(_, host)| host).chain(hosts.iter().copied());
-        let outdated = involved.find(|host| local.peers.was_outdated(*host));
-        outdated.map_or(Ok(()), |host| Err(GroupError::Outdated(host)))
     }
 }
 

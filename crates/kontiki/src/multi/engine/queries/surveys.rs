@@ -80,12 +80,7 @@ impl Surveys {
         }
         let Survey { findings, mut known, reply, .. } = self.0.remove(&id).expect("above");
         known.retain(|host| !findings.contains_key(host));
-        // An outdated host never answers, so that cause is more useful than a timeout.
-        let outdated = known.iter().find(|host| peers.is_outdated(**host));
-        let missing = match outdated {
-            Some(&host) => Some(GroupError::Outdated(host)),
-            None => known.first().copied().map(GroupError::Unreachable),
-        };
+        let missing = known.first().copied().map(GroupError::Unreachable);
         drop(reply.send(Findings { found: findings.into_values().collect(), missing }));
     }
 }
@@ -94,7 +89,7 @@ impl Survey {
     /// Returns the peers that can be expected to answer, and have not done so.
     fn awaited(&self, peers: &Peers) -> Vec<HostId> {
         let mut hosts = peers.healthy();
-        hosts.retain(|host| !peers.is_outdated(*host) && !self.findings.contains_key(host));
+        hosts.retain(|host| !self.findings.contains_key(host));
         hosts
     }
 

@@ -17,7 +17,7 @@ use tracing::Instrument;
 
 use super::{
     Shared,
-    hello::{self, Accepted, Version},
+    hello::{self, Accepted, HelloError},
 };
 use crate::{
     HostId,
@@ -60,6 +60,7 @@ pub(super) async fn run(shared: Arc<Shared>, listener: Listener, sink: FrameSink
             },
             Some(Ok(result)) = handshakes.join_next() => match result {
                 Ok((accepted, stream)) => {
+                    shared.outdated.on_accepted(accepted.from.0);
                     shared.peer_connected.notify_waiters();
                     let read = serve(Arc::clone(&shared), accepted, stream, sink.clone());
                     let open = current.entry((accepted.from, accepted.lane)).or_default();
@@ -70,7 +71,11 @@ pub(super) async fn run(shared: Arc<Shared>, listener: Listener, sink: FrameSink
                     open.push_back(readers.spawn(read.in_current_span()));
                     continue;
                 }
-                Err(error) => error,
+                Err(HelloError::Outdated(host)) => {
+                    shared.outdated.on_refused(host.0);
+                    continue;
+                }
+                Err(HelloError::Io(error)) => error,
             },
             Some(_) = readers.join_next() => continue,
         };
@@ -82,14 +87,17 @@ pub(super) async fn run(shared: Arc<Shared>, listener: Listener, sink: FrameSink
     }
 }
 
-async fn handshake(shared: Arc<Shared>, arrival: Arrival) -> io::Result<(Accepted, Stream)> {
+async fn handshake(
+    shared: Arc<Shared>,
+    arrival: Arrival,
+) -> Result<(Accepted, Stream), HelloError> {
     let greet = async {
         arrival.tune()?;
         let mut stream =
             shared.settings.connector.accept(arrival.stream, arrival.origin.ip()).await?;
         Ok((hello::receive(&mut stream, &shared.settings).await?, stream))
     };
-    timeout(hello::TIMEOUT, greet).await?
+    timeout(hello::TIMEOUT, greet).await.map_err(io::Error::from)?
 }
 
 /// Receives frames until the connection ends. The peer then reconnects and reports the failure.
@@ -97,7 +105,7 @@ async fn serve(shared: Arc<Shared>, accepted: Accepted, stream: Stream, sink: Fr
     let _open = shared.open.register(accepted.from);
     let (reader, writer) = split(stream);
     let writer = Mutex::new(writer);
-    let keepalive = Keepalive::new(PING_INTERVAL, accepted.version == Version::WithPings);
+    let keepalive = Keepalive::new(PING_INTERVAL);
     tokio::select! {
         biased;
         () = read_frames(&shared, accepted.from, reader, &keepalive, sink) => {}

@@ -18,7 +18,7 @@ use tokio::{
 
 use super::{
     Shared,
-    hello::{self, Version},
+    hello::{self, HelloError},
 };
 use crate::{
     HostId,
@@ -61,28 +61,36 @@ impl Dialer {
             let address = self.address.borrow_and_update().clone();
             let started = Instant::now();
             let connected = timeout(hello::TIMEOUT, self.connect(&address)).await;
-            let error = match connected.unwrap_or_else(|elapsed| Err(elapsed.into())) {
-                Ok((stream, version)) => {
-                    (backoff, last_error) = (BACKOFF_MIN, String::new());
-                    let error = self.serve(stream, version).await;
-                    outage.on_closed(Instant::now(), true);
-                    error
-                }
-                Err(error) => {
-                    if self.lane == HostLane::Control
-                        && outage.on_failed(started, Instant::now(), &error)
-                        && !self.shared.open.contains(self.host)
-                    {
-                        sink.peer_exited(self.host);
+            let error =
+                match connected.unwrap_or_else(|elapsed| Err(io::Error::from(elapsed).into())) {
+                    Ok(stream) => {
+                        (backoff, last_error) = (BACKOFF_MIN, String::new());
+                        self.shared.outdated.on_accepted(self.host.0);
+                        let error = self.serve(stream).await;
+                        outage.on_closed(Instant::now(), true);
+                        Some(error)
                     }
-                    error
-                }
-            };
+                    Err(HelloError::Outdated(host)) => {
+                        self.shared.outdated.on_refused(host.0);
+                        None
+                    }
+                    Err(HelloError::Io(error)) => {
+                        if self.lane == HostLane::Control
+                            && outage.on_failed(started, Instant::now(), &error)
+                            && !self.shared.open.contains(self.host)
+                        {
+                            sink.peer_exited(self.host);
+                        }
+                        Some(error)
+                    }
+                };
             if self.frames.is_closed() {
                 return;
             }
-            let error = error.to_string();
-            if self.lane == HostLane::Control && error != last_error {
+            if let Some(error) = error.map(|error| error.to_string())
+                && self.lane == HostLane::Control
+                && error != last_error
+            {
                 let peer = self.host.0;
                 tracing::warn!(peer, address, error, "no connection to host");
                 last_error = error;
@@ -97,28 +105,18 @@ impl Dialer {
         }
     }
 
-    /// Connects with the newest version that the peer accepts.
-    async fn connect(&self, address: &String) -> io::Result<(Stream, Version)> {
-        match self.connect_with(address, Version::WithPings).await {
-            Err(error) if error.kind() == io::ErrorKind::Unsupported => {
-                Ok((self.connect_with(address, Version::Plain).await?, Version::Plain))
-            }
-            result => Ok((result?, Version::WithPings)),
-        }
-    }
-
-    async fn connect_with(&self, address: &String, version: Version) -> io::Result<Stream> {
+    async fn connect(&self, address: &String) -> Result<Stream, HelloError> {
         let settings = &self.shared.settings;
         let at = Endpoint::Name(address.as_str().into());
         let stream = settings.connector.dial(&at).await?;
         let mut stream =
             settings.connector.connect(stream, &at, std::slice::from_ref(address)).await?;
-        hello::send(&mut stream, settings, self.host, self.lane, version).await?;
+        hello::send(&mut stream, settings, self.host, self.lane).await?;
         Ok(stream)
     }
 
     /// Sends frames until the connection fails or the address changes.
-    async fn serve(&mut self, stream: Stream, version: Version) -> io::Error {
+    async fn serve(&mut self, stream: Stream) -> io::Error {
         let _open = self.shared.open.register(self.host);
         let Self { frames, state, address, .. } = self;
         // Frames for an earlier connection are outdated.
@@ -127,9 +125,9 @@ impl Dialer {
         }
         state.is_connected.store(true, Ordering::Relaxed);
         let (mut reader, mut writer) = split(stream);
-        let keepalive = Keepalive::new(PING_INTERVAL, version == Version::WithPings);
+        let keepalive = Keepalive::new(PING_INTERVAL);
         let error = tokio::select! {
-            error = write_frames(frames, state, &mut writer, version) => error,
+            error = write_frames(frames, state, &mut writer) => error,
             error = discard_pings(&mut reader, &keepalive) => error,
             error = keepalive.expired() => error,
             _ = address.changed() => io::Error::other("the address has changed"),
@@ -155,7 +153,6 @@ async fn write_frames(
     frames: &mut mpsc::UnboundedReceiver<Vec<u8>>,
     state: &LaneState,
     writer: &mut Writer,
-    version: Version,
 ) -> io::Error {
     let mut buf = Vec::new();
     let mut pings = keepalive::ticks(PING_INTERVAL);
@@ -166,7 +163,7 @@ async fn write_frames(
                 None => return io::Error::other("the host has stopped"),
                 first => first,
             },
-            _ = pings.tick(), if version == Version::WithPings => {
+            _ = pings.tick() => {
                 keepalive::put_ping(&mut buf);
                 None
             }
@@ -181,53 +178,5 @@ async fn write_frames(
         }
         buf.clear();
         buf.shrink_to(2 * WRITE_BYTES);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use tokio::{
-        io::AsyncReadExt,
-        net::{TcpListener, TcpStream},
-    };
-
-    use super::{
-        super::{HostNetwork, NetworkSettings},
-        *,
-    };
-    use crate::{multi::Network, transport::tcp::Connector};
-
-    /// Answers greetings like a host of version 0.1.2, until it accepts one.
-    async fn accept_plain(listener: &TcpListener) -> TcpStream {
-        loop {
-            let (mut stream, _) = listener.accept().await.unwrap();
-            let mut hello = [0; 34];
-            stream.read_exact(&mut hello).await.unwrap();
-            let is_known = hello[8] == 1;
-            stream.write_u8(u8::from(!is_known)).await.unwrap();
-            if is_known {
-                return stream;
-            }
-        }
-    }
-
-    #[tokio::test]
-    async fn a_host_that_rejects_pings_is_dialed_without_them() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        let (mut network, mut connections) = HostNetwork::new(NetworkSettings {
-            host: HostId(1),
-            cluster: 7,
-            connector: Connector::default(),
-            frame_bytes_max: 1024,
-            queue_bytes_max: 1024,
-        });
-        network.set_address(HostId(2), &address);
-        let dialer = connections.dialers.recv().await.unwrap();
-        let both = async {
-            tokio::try_join!(dialer.connect(&address), async { Ok(accept_plain(&listener).await) })
-        };
-        let ((_, version), _) = both.await.unwrap();
-        assert_eq!(version, Version::Plain);
     }
 }

@@ -5,20 +5,27 @@ use std::{io, time::Duration};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::NetworkSettings;
-use crate::{HostId, multi::HostLane, transport::tcp::stream::Stream};
+use crate::{
+    HostId,
+    multi::HostLane,
+    transport::tcp::{outdated::Outdated, stream::Stream},
+};
 
 /// The limit for connecting, including TLS and this handshake.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
 
 const MAGIC: [u8; 8] = *b"KTKHOSTS";
 
-/// The protocol version of one connection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Version {
-    /// Only the dialer sends frames. Hosts up to version 0.1.2 reject any other version.
-    Plain = 1,
-    /// Both sides also send pings.
-    WithPings = 2,
+/// The protocol version. Hosts up to release 0.1.2 send and accept only version 1.
+const VERSION: u8 = 2;
+
+/// Why a handshake failed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum HelloError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error("{}", Outdated)]
+    Outdated(HostId),
 }
 
 /// An accepted connection.
@@ -26,7 +33,6 @@ pub(super) enum Version {
 pub(super) struct Accepted {
     pub(super) from: HostId,
     pub(super) lane: u8,
-    pub(super) version: Version,
 }
 
 const ACCEPTED: u8 = 0;
@@ -34,31 +40,36 @@ const WRONG_VERSION: u8 = 1;
 const WRONG_CLUSTER: u8 = 2;
 const WRONG_HOST: u8 = 3;
 
-/// Fails with [`Unsupported`](io::ErrorKind::Unsupported) if the peer does not know `version`.
 pub(super) async fn send(
     stream: &mut Stream,
     own: &NetworkSettings,
     to: HostId,
     lane: HostLane,
-    version: Version,
-) -> io::Result<()> {
+) -> Result<(), HelloError> {
     let mut hello = MAGIC.to_vec();
-    hello.extend([version as u8, lane as u8]);
+    hello.extend([VERSION, lane as u8]);
     hello.extend([own.cluster, own.host.0, to.0].into_iter().flat_map(u64::to_le_bytes));
     stream.write_all(&hello).await?;
     stream.flush().await?;
-    check(stream.read_u8().await?)
+    match stream.read_u8().await? {
+        WRONG_VERSION => Err(HelloError::Outdated(to)),
+        verdict => Ok(check(verdict)?),
+    }
 }
 
-pub(super) async fn receive(stream: &mut Stream, own: &NetworkSettings) -> io::Result<Accepted> {
+pub(super) async fn receive(
+    stream: &mut Stream,
+    own: &NetworkSettings,
+) -> Result<Accepted, HelloError> {
     if stream.read_u64_le().await?.to_le_bytes() != MAGIC {
-        return Err(io::Error::other("the peer is not a Kontiki host, or only one side uses TLS"));
+        return Err(
+            io::Error::other("the peer is not a Kontiki host, or only one side uses TLS").into()
+        );
     }
     let (version, lane) = (stream.read_u8().await?, stream.read_u8().await?);
     let cluster = stream.read_u64_le().await?;
     let (from, to) = (HostId(stream.read_u64_le().await?), HostId(stream.read_u64_le().await?));
-    let known = [Version::Plain, Version::WithPings].into_iter().find(|it| *it as u8 == version);
-    let verdict = if known.is_none() || HostLane::ALL.len() <= lane.into() {
+    let verdict = if version != VERSION || HostLane::ALL.len() <= lane.into() {
         WRONG_VERSION
     } else if cluster != own.cluster {
         WRONG_CLUSTER
@@ -69,16 +80,17 @@ pub(super) async fn receive(stream: &mut Stream, own: &NetworkSettings) -> io::R
     };
     stream.write_u8(verdict).await?;
     stream.flush().await?;
-    check(verdict).map(|()| Accepted { from, lane, version: known.unwrap_or(Version::Plain) })
+    if version < VERSION {
+        return Err(HelloError::Outdated(from));
+    }
+    check(verdict)?;
+    Ok(Accepted { from, lane })
 }
 
 fn check(verdict: u8) -> io::Result<()> {
     Err(io::Error::other(match verdict {
         ACCEPTED => return Ok(()),
-        WRONG_VERSION => {
-            let text = "the hosts have no protocol version in common";
-            return Err(io::Error::new(io::ErrorKind::Unsupported, text));
-        }
+        WRONG_VERSION => "the hosts have no protocol version in common",
         WRONG_CLUSTER => "the hosts have different cluster tokens",
         WRONG_HOST => "the address belongs to another host ID; check `peers`",
         _ => "the peer is not a Kontiki host, or only one side uses TLS",

@@ -6,6 +6,8 @@ mod accept;
 mod dial;
 mod hello;
 mod open;
+#[cfg(test)]
+mod tests;
 
 use std::{
     collections::BTreeMap,
@@ -25,7 +27,7 @@ use self::{
 use crate::{
     HostId,
     multi::{FrameSink, HostLane, Network},
-    transport::tcp::{Connector, Listener},
+    transport::tcp::{Connector, Listener, outdated::OutdatedPeers},
 };
 
 /// Room for the windows of all concurrent snapshot transfers.
@@ -48,6 +50,7 @@ struct Shared {
     /// Ends the reconnect backoff when any peer connects, because it has probably just started.
     peer_connected: Notify,
     open: OpenConnections,
+    outdated: OutdatedPeers,
 }
 
 /// The engine's end of the network.
@@ -80,6 +83,7 @@ impl HostNetwork {
             settings,
             peer_connected: Notify::new(),
             open: OpenConnections::default(),
+            outdated: OutdatedPeers::default(),
         });
         let (sender, dialers) = mpsc::unbounded_channel();
         let network = Self { shared: Arc::clone(&shared), peers: BTreeMap::new(), dialers: sender };

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use kontiki_raft::NodeId;
 use tokio::{
     sync::{Semaphore, oneshot},
@@ -18,7 +18,12 @@ use super::receive;
 use crate::{
     Lane,
     error::with_causes,
-    transport::tcp::{Shared, handshake::Channel, lane::dial, stream::Stream},
+    transport::tcp::{
+        Shared,
+        handshake::Channel,
+        lane::{FETCH, dial},
+        stream::Stream,
+    },
 };
 
 /// Time limit for an invited peer to connect.
@@ -54,16 +59,14 @@ impl Invited {
     }
 }
 
-/// Asks a peer to connect, if it supports fetching.
+/// Asks a peer to connect, unless the control lane is down.
 pub(super) async fn invite(shared: &Shared, peer: NodeId) -> Option<Connected> {
     let (arrived, connected) = oneshot::channel();
     let invited = &shared.invited;
     invited.waiting.lock().unwrap_or_else(PoisonError::into_inner).insert(peer, arrived);
-    let is_asked = {
-        let table = shared.table();
-        let level = table.level(peer);
-        table.lane(peer, Lane::Control).is_some_and(|lane| lane.ask_to_fetch(level))
-    };
+    let fetch = Bytes::from_static(FETCH);
+    let is_asked =
+        shared.table().lane(peer, Lane::Control).is_some_and(|lane| lane.send_frame(fetch));
     if !is_asked {
         return None;
     }

@@ -18,7 +18,7 @@ const PROBE: u8 = 2;
 const CLAIM: u8 = 3;
 const JOIN: u8 = 4;
 
-/// A handshake request of level 5. An older node closes the connection.
+/// A handshake request that concerns the identity of either node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Inquiry {
     /// Requests a [`Report`].

@@ -17,7 +17,7 @@ use super::{
     Shared,
     addresses::PeerAddresses,
     discover::exchange,
-    handshake::{HandshakeError, LINEAGE_LEVEL, Refusal},
+    handshake::{HandshakeError, Refusal},
 };
 use crate::{
     Fence,
@@ -162,13 +162,6 @@ impl Shared {
             Comparison::Conflict => self.inbox.disputed(peer),
         }
         comparison == Comparison::Compatible
-    }
-
-    /// Notes the protocol level of an admitted peer.
-    pub(super) fn on_level(&self, level: u64) {
-        if level < LINEAGE_LEVEL {
-            self.learn(Lineage::NONE).expect("a peer without a lineage has no other one");
-        }
     }
 
     /// Notes that `peer` has accepted this node's handshake.

@@ -23,6 +23,7 @@ mod conformance;
 mod lineage;
 mod liveness;
 mod members;
+mod outdated;
 mod store;
 mod transfer;
 
@@ -117,7 +118,18 @@ fn hello() -> Hello {
     }
 }
 
+/// Opens a channel as a current peer does.
 async fn greet(subject: &Subject, hello: &Hello) -> Result<TcpStream, HandshakeError> {
+    let mut stream = connect(subject, hello).await?;
+    if let Channel::Messages(_) = hello.channel {
+        let mut listens = Vec::new();
+        lane::put_listens(&mut listens);
+        stream.write_all(&listens).await?;
+    }
+    Ok(stream)
+}
+
+async fn connect(subject: &Subject, hello: &Hello) -> Result<TcpStream, HandshakeError> {
     let mut stream = TcpStream::connect(&subject.address).await?;
     handshake::greet(&mut stream, hello, &mut bytes::BytesMut::new()).await?;
     Ok(stream)
@@ -276,7 +288,7 @@ async fn receive(subject: &mut Subject, stream: &mut TcpStream, message: &Messag
         }
         while let Some(payload) = frame::take_frame(&mut received, 10_000).unwrap() {
             if lane::LinkFrame::decode(&payload).is_some() {
-                continue; // a node of this level sends such frames first
+                continue; // a node sends such frames first
             }
             return codec::decode(payload).unwrap();
         }
@@ -384,7 +396,7 @@ async fn a_wiped_peer_gets_no_messages() {
     drop(stream);
     let wiped = handshake::Reply::Welcome(handshake::Welcome {
         store: StoreId(1003),
-        level: 0,
+        level: handshake::LEVEL,
         lineage: None,
     });
     let (mut stream, _) = peer.accept(Lane::Control, &wiped).await;
@@ -489,70 +501,6 @@ async fn control_messages_fall_back_to_the_append_lane() {
     let answer = Message { term: Term(1), body: Body::ProposeReply(results) };
     assert_eq!(Lane::of(&answer), Lane::Control);
     assert_eq!(receive(&mut subject, &mut stream, &answer).await, answer);
-}
-
-/// A peer below level 1 cannot respond to its client if it learns of the commit before it receives
-/// the reply. The commit index update may arrive on either lane.
-#[tokio::test]
-async fn a_proposal_reply_to_an_old_peer_is_sent_on_both_lanes() {
-    assert_eq!(lanes_of_a_reply(0).await, Lane::ALL);
-}
-
-#[tokio::test]
-async fn a_proposal_reply_is_sent_once() {
-    assert_eq!(lanes_of_a_reply(handshake::LEVEL).await, [Lane::Control]);
-}
-
-/// Returns the lanes that carry a proposal reply to a peer at `level`.
-async fn lanes_of_a_reply(level: u64) -> Vec<Lane> {
-    let (peer, address) = Peer::new().await;
-    let welcome = handshake::Reply::Welcome(handshake::Welcome {
-        store: StoreId(1002),
-        level,
-        lineage: None,
-    });
-    let mut subject = subject(&address).await;
-    let results = vec![(ProposalId(1), Ok(EntryId::new(7, 1)))];
-    let answer = Message { term: Term(1), body: Body::ProposeReply(results) };
-    let proposal =
-        Proposal { id: ProposalId(1), command: Bytes::from_static(b"x"), is_session: false };
-    let bulk = Message { term: Term(1), body: Body::Propose(vec![proposal]) };
-    let mut streams = Vec::new();
-    for _ in Lane::ALL {
-        let (mut stream, _) = timeout(WAIT_LIMIT, peer.0.accept()).await.unwrap().unwrap();
-        let heard = handshake::listen(&mut stream, &mut bytes::BytesMut::new()).await;
-        handshake::answer(&mut stream, &welcome).await.unwrap();
-        let Ok(HandshakeRequest::Hello(Hello { channel: Channel::Messages(lane), .. })) = heard
-        else {
-            panic!("{heard:?}")
-        };
-        streams.push((lane, stream));
-    }
-    streams.sort_by_key(|(lane, _)| *lane);
-    let last = |lane| if lane == Lane::Control { message(0) } else { bulk.clone() };
-    for (lane, stream) in &mut streams {
-        receive(&mut subject, stream, &last(*lane)).await; // each is connected
-    }
-    subject.links.send(Envelope { to: NodeId(2), message: answer.clone() });
-    let mut lanes = Vec::new();
-    for (lane, stream) in &mut streams {
-        // This marker follows the reply, if the reply uses this lane.
-        let end = Message { term: Term(2), ..last(*lane) };
-        subject.links.send(Envelope { to: NodeId(2), message: end.clone() });
-        let mut received = bytes::BytesMut::new();
-        loop {
-            match frame::take_frame(&mut received, 10_000).unwrap().map(codec::decode) {
-                Some(heard) if heard.as_ref() == Ok(&end) => break,
-                Some(heard) if heard.as_ref() == Ok(&answer) => lanes.push(*lane),
-                Some(_) => {}
-                None => {
-                    let read = timeout(WAIT_LIMIT, stream.read_buf(&mut received)).await;
-                    assert_ne!(read.unwrap().unwrap(), 0, "the connection was closed");
-                }
-            }
-        }
-    }
-    lanes
 }
 
 /// A follower that has just started receives from its leader before its own connection to the
