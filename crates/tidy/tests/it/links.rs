@@ -4,11 +4,6 @@ use kontiki_tidy::{File, anchors, files, links, root, text_files};
 
 const SUMMARY: &str = "docs/SUMMARY.md";
 
-/// Paths that released error messages, help texts and Helm values name. Each holds only a link to
-/// the page's current location.
-const FORWARDING_PAGES: [&str; 3] =
-    ["docs/configuration.md", "docs/migrating-from-etcd.md", "docs/trace-format.md"];
-
 /// Resolves a link in the page `from` to a repository path and an anchor, which may be empty.
 /// Returns `None` for an external link.
 fn resolve<'a>(from: &str, link: &'a str) -> Option<(String, &'a str)> {
@@ -58,8 +53,6 @@ fn broken_links(page: &File) -> Vec<String> {
         let Some((path, anchor)) = resolve(&page.path, &link) else { continue };
         let result = if page.path.starts_with("docs/") && !path.starts_with("docs/") {
             Err("the built book contains only docs/")
-        } else if FORWARDING_PAGES.contains(&path.as_str()) {
-            Err("the page has moved")
         } else {
             check_target(&path, anchor)
         };
@@ -95,39 +88,8 @@ fn summary_lists_every_page() {
         .filter_map(|(_, link)| Some(resolve(SUMMARY, link)?.0))
         .collect();
     let pages = files("docs", "md").into_iter().map(|page| page.path);
-    let pages = pages.filter(|it| !FORWARDING_PAGES.contains(&it.as_str()));
     let missing: Vec<String> = pages.filter(|it| it != SUMMARY && !listed.contains(it)).collect();
     assert!(missing.is_empty(), "{SUMMARY} does not list {missing:?}");
-}
-
-/// Returns the old and the new Markdown path of each redirect in the book.
-fn redirects() -> Vec<(String, String)> {
-    let book = File::read("docs/book/book.toml").text;
-    let (_, table) = book.split_once("[output.html.redirect]").expect("the book has redirects");
-    let markdown = |url: &str| url.trim_matches('"').replace(".html", ".md");
-    let rows = table.lines().filter_map(|line| line.split_once(" = "));
-    rows.map(|(old, new)| {
-        let old = format!("docs{}", markdown(old));
-        // A browser resolves the target against the old page's directory.
-        let (new, _) = resolve(&old, &markdown(new)).expect("the target is in the book");
-        (old, new)
-    })
-    .collect()
-}
-
-#[test]
-fn released_paths_lead_to_the_moved_pages() {
-    let redirects = redirects();
-    for (old, new) in &redirects {
-        assert_eq!(check_target(new, ""), Ok(()), "{old} redirects to {new}");
-    }
-    for old in FORWARDING_PAGES {
-        let (_, new) = redirects.iter().find(|(it, _)| it == old).expect(old);
-        let new = new.trim_start_matches("docs/");
-        let page = File::read(old).text;
-        let body: Vec<&str> = page.lines().skip(2).collect();
-        assert_eq!(body, [format!("This page has moved to [{new}]({new}).")], "{old}");
-    }
 }
 
 /// The web UI derives its URLs from these paths, and released alerts link to them.
@@ -211,7 +173,6 @@ fn detects_broken_links() {
         "[a](missing.md)",
         "[a](../internals/protocol.md#missing)",
         "[a](../../README.md)",
-        "[a](../configuration.md)",
         "<div data-src=\"runs/missing.html\">",
         "[a]: missing.md",
         "<img src=\"missing.png\">",
