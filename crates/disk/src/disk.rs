@@ -198,25 +198,18 @@ pub trait DiskFile: fmt::Debug + Send + Sync + 'static {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Asks the operating system to evict a byte range from the page cache, so that the next read
-    /// comes from the disk. This is only a hint, and dirty pages are not evicted.
-    /// The default implementation calls [`try_uncache`](Self::try_uncache) and ignores any error.
-    #[doc(alias = "fadvise", alias = "evict")]
-    fn uncache(&self, offset: u64, len: u64) {
-        self.try_uncache(offset, len).unwrap_or_default();
-    }
-
     /// Evicts a byte range from the page cache. Return `Ok` only if the next read of synced data in
     /// the whole pages of that range comes from the disk. A full node relies on this to verify its
     /// newest snapshot before it removes the fallback.
     ///
-    /// Implement this method instead of [`uncache`](Self::uncache). A wrapper should forward it.
-    /// If reads are never cached, even by the operating system, return `Ok`.
+    /// A wrapper should forward this method. If reads are never cached, even by the operating system,
+    /// return `Ok`.
     ///
     /// # Errors
     ///
     /// Returns any error from the operating system. The default implementation returns
     /// `Unsupported`, as does [`RealDisk`](crate::RealDisk) except on Linux.
+    #[doc(alias = "fadvise", alias = "evict")]
     fn try_uncache(&self, offset: u64, len: u64) -> io::Result<()> {
         let _ = (offset, len);
         Err(io::ErrorKind::Unsupported.into())

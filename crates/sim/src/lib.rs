@@ -43,6 +43,7 @@ mod world;
 pub use check::linear;
 pub use check::requests::{Ask, Outcome, Request};
 pub use kernel::{Dice, Draws, Stream};
+pub use kontiki_disk::sim::SimDisk;
 pub use report::book;
 pub use report::picture::Picture;
 pub use report::trace::{
@@ -53,8 +54,6 @@ pub use user::{
     Check, CheckFailure, CheckSummary, check, check_db, check_machine, check_persistent,
 };
 pub use workload::command::{Action, Stamp, number};
-pub use world::disk;
-pub use world::disk::SimDisk;
 pub use world::machine::MachineKind;
 pub use world::network::NetworkSettings;
 pub use world::node::{Counts, NodeStatus};

@@ -159,7 +159,7 @@ impl SnapshotReader {
         if let (Some(uncached), Content::File(file)) = (&mut self.uncached, &self.source.content)
             && *uncached + UNCACHE_BYTES <= self.source.header.chunk_at(self.next)
         {
-            file.uncache(*uncached, UNCACHE_BYTES);
+            drop(file.try_uncache(*uncached, UNCACHE_BYTES)); // only a hint
             *uncached += UNCACHE_BYTES;
         }
         Ok(true)

@@ -3,6 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use kontiki::GroupId;
+use kontiki_disk::sim::Fault;
 
 use super::{
     Hosts, Ledger, Links,
@@ -12,7 +13,6 @@ use super::{
 };
 use crate::{
     Dice, Draws, Stream,
-    disk::Fault,
     kernel::{UNLIMITED, lock},
 };
 

@@ -9,6 +9,7 @@
 use std::time::Duration;
 
 use kontiki::{Compaction, GroupId, HostBuilder};
+use kontiki_disk::sim::Habits;
 
 use super::{
     Coverage, Hosts, Scenario,
@@ -20,7 +21,7 @@ use super::{
     workload::{self, GROUPS_MAX},
 };
 use crate::{
-    Dice, Draws, Failure, Listeners, Recorder, RunName, Stream, disk::Habits, kernel::lock,
+    Dice, Draws, Failure, Listeners, Recorder, RunName, Stream, kernel::lock,
     report::trace::report_run,
 };
 

@@ -16,7 +16,7 @@ use crate::{
     check::requests::Outcome,
     report::trace::Failure,
     scenario::{LEADER, Scenario, Step, What},
-    world::{World, disk, network::NetworkSettings},
+    world::{World, network::NetworkSettings},
 };
 
 /// A scenario in progress.
@@ -311,7 +311,7 @@ impl Play {
         let disk = self.world.disk(id);
         match what {
             What::DiskFails => {
-                disk.fail_at(disk.ops() + 1 + arg, disk::Fault::Io);
+                disk.fail_at(disk.ops() + 1 + arg, kontiki_disk::sim::Fault::Io);
                 self.failing.push(id);
             }
             What::DiskFull => disk.set_capacity(self.world.disk_capacity.min(disk.used() + arg)),

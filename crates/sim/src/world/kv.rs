@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, io, ops::ControlFlow, path::Path, sync::Arc, time::Duration};
 
 use kontiki::StateHash;
-use kontiki_disk::Disk;
+use kontiki_disk::{Disk, sim::SimDisk};
 use kontiki_raft::{EntryId, Index};
 pub(crate) use kontiki_store::Fatal;
 use kontiki_store::StoreSnapshot;
@@ -19,10 +19,7 @@ use kontiki_store::{
 
 use crate::{
     workload::command::{Action, Command, Stamp, take_word},
-    world::{
-        disk::SimDisk,
-        machine::{Effect, Machine},
-    },
+    world::machine::{Effect, Machine},
 };
 
 /// A store and the simulator's bookkeeping for it.

@@ -12,7 +12,6 @@ pub(crate) mod batches;
 mod clients;
 mod congestion;
 pub(crate) mod connections;
-pub mod disk;
 mod exits;
 mod faults;
 #[cfg(feature = "store")]
@@ -30,6 +29,7 @@ mod witnesses;
 
 use std::{cell::RefCell, collections::BTreeSet, path::Path, rc::Rc, sync::Arc, time::Duration};
 
+use kontiki_disk::sim::{Habits, SimDisk};
 use kontiki_log::LogOptions;
 use kontiki_raft::{Bytes, Config, Index, Membership, NodeId, Timestamp};
 #[cfg(feature = "store")]
@@ -49,7 +49,6 @@ use crate::{
     workload::versions::Versions,
     world::{
         application::Application,
-        disk::{Habits, SimDisk},
         machine::MachineKind,
         network::{Network, NetworkSettings},
         node::{Counts, Node, NodeEvent, NodeStatus, Saved},

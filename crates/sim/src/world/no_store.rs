@@ -5,6 +5,7 @@
 use std::{collections::BTreeMap, convert::Infallible, io, sync::Arc};
 
 use kontiki::{Command, StateHash};
+use kontiki_disk::sim::SimDisk;
 use kontiki_raft::{Bytes, EntryId, Index, NodeId};
 
 use crate::{
@@ -12,7 +13,6 @@ use crate::{
     workload::versions::Features,
     world::{
         Checked, World,
-        disk::SimDisk,
         machine::{Effect, Machine, SimMachine},
     },
 };

@@ -8,6 +8,7 @@ use std::{
 };
 
 use kontiki::unstable::{ApplyJob, RequestId, StoredRead};
+use kontiki_disk::sim::SimDisk;
 use kontiki_log::Snapshots;
 use kontiki_raft::{
     Bytes, ChangeSet, EntryId, Index, Input, Membership, NodeId, ReadMode, Role, StoreId, Term,
@@ -18,7 +19,6 @@ use crate::{
     kernel::Clock,
     stepped::SimNode,
     world::{
-        disk::SimDisk,
         kv::Kv,
         machine::{Machine, SimMachine},
         runtime::{

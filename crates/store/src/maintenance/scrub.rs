@@ -74,8 +74,8 @@ impl Segment {
                 return Err(self.damaged(0, "segment header is invalid"));
             }
         }
-        // Evict the range from the page cache, so that it is read from disk.
-        self.file.uncache(offset, bytes_max.min(end - offset));
+        // Evict the range from the page cache, so that it is read from disk. Not every system can.
+        drop(self.file.try_uncache(offset, bytes_max.min(end - offset)));
         let mut upto = offset.max(first);
         let mut frames = self.pieces(ScanPosition::at(upto), end);
         while upto - offset < bytes_max
@@ -83,7 +83,7 @@ impl Segment {
         {
             upto += u64::from(header.len);
         }
-        self.file.uncache(offset, upto - offset);
+        drop(self.file.try_uncache(offset, upto - offset));
         Ok(upto)
     }
 }

@@ -6,6 +6,7 @@
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use kontiki::unstable::FULL_RETRY;
+use kontiki_disk::sim::SimDisk;
 use kontiki_raft::{Index, NodeId};
 use kontiki_store::{Fatal, OpenError, StoreOptions};
 
@@ -18,7 +19,6 @@ use crate::{
         Checked, World,
         application::OpenedStore,
         data_dir,
-        disk::SimDisk,
         kv::{self, Kv},
         machine::{Flip, Machine, MachineKind, SimMachine},
         node::NodeEvent,

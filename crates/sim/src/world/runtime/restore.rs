@@ -7,18 +7,14 @@ use kontiki::{
     backup::{BackupError, Restore, Target},
     with_causes,
 };
+use kontiki_disk::sim::{Fault, SimDisk};
 use kontiki_log::is_unused_dir;
 use kontiki_raft::{Entry, EntryId, NodeId, Payload};
 
 use super::backups::CompletedBackup;
 use crate::{
     kernel::Draws,
-    world::{
-        CLUSTER_ID, Checked, Setup, World, data_dir,
-        disk::{Fault, SimDisk},
-        faults::lose_power,
-        node::Saved,
-    },
+    world::{CLUSTER_ID, Checked, Setup, World, data_dir, faults::lose_power, node::Saved},
 };
 
 /// The only initial member of a restored cluster.

@@ -15,6 +15,7 @@ use kontiki::{
     },
     with_causes,
 };
+use kontiki_disk::sim::SimDisk;
 use kontiki_log::{IdentityRequest, Log, LogError, Opened, Snapshots};
 use kontiki_raft::{Config, Index, Membership, NodeId, RestoreError, StoreId};
 
@@ -27,7 +28,6 @@ use crate::{
     workload::versions::Features,
     world::{
         Checked, World, data_dir,
-        disk::SimDisk,
         machine::{Machine, MachineKind, SimMachine},
         node::{Process, Saved},
     },

@@ -2,10 +2,7 @@
 //! others.
 
 use kontiki::{Fault, GroupError, ProposeError, Rejection};
-use kontiki_sim::{
-    disk,
-    groups::{IN_MEMORY, Ledger},
-};
+use kontiki_sim::groups::{IN_MEMORY, Ledger};
 
 use super::{Cluster, after, command};
 
@@ -75,7 +72,7 @@ fn a_failed_sync_acknowledges_nothing_and_stops_every_group() {
     let (host, disk) = (cluster.host(1), cluster.hosts.disk(1));
     let (first, second) = (cluster.raft(1, 1), cluster.raft(1, 2));
     cluster.hosts.exits_on_errors = false;
-    disk.fail_at(disk.ops() + 2, disk::Fault::Io);
+    disk.fail_at(disk.ops() + 2, kontiki_disk::sim::Fault::Io);
     let result = cluster.wait(async move { first.propose(command(8)).await });
     assert!(matches!(result, Err(ProposeError::Stopped(Fault::Log(_)))), "{result:?}");
     assert!(matches!(cluster.wait(async move { second.stopped().await }), Fault::Log(_)));
