@@ -541,33 +541,15 @@ impl<S: StateMachine> Builder<S> {
     ///
     /// For an in-memory state machine, the session table is stored in snapshots. A persistent one
     /// must implement [`StateMachine::load_sessions`] and [`StateMachine::apply_with_sessions`].
+    ///
+    /// When the cached responses exceed their limit, the leader evicts sessions through the log, so a
+    /// later release of your program may change the size of the responses.
+    #[doc(alias = "logged_evictions")]
     pub fn sessions(mut self) -> Self
     where
         S::Response: SessionResponse,
     {
         self.sessions.get_or_insert_with(SessionCodec::new);
-        self
-    }
-
-    /// Enables [client sessions](Self::sessions), and lets a later release change the size of the
-    /// responses. Typed applications do this automatically.
-    ///
-    /// When the cached responses exceed their limit, the leader evicts sessions through the log.
-    /// Without this, each node evicts by the size of its own responses, so releases with different
-    /// responses diverge. Every node must run version 0.1.1 or later.
-    ///
-    /// To change the responses in a cluster that has run without this setting, or a typed one that
-    /// has run on version 0.1.1:
-    ///
-    /// 1. Deploy this setting to all nodes, with the old responses.
-    /// 2. Execute any command, and then call [`Raft::snapshot_now`] on every node, so that none
-    ///    replays earlier entries.
-    /// 3. Deploy the new responses.
-    pub fn logged_evictions(mut self) -> Self
-    where
-        S::Response: SessionResponse,
-    {
-        self.sessions = Some(SessionCodec::new().with_logged_evictions());
         self
     }
 

@@ -503,7 +503,7 @@ impl<A: Transactional<D>, D: Database> StateMachine for Persistent<A, D> {
         builder.on_start = |raft| {
             tokio::spawn(task::run(raft.downgrade(), raft.shared(), raft.identity()));
         };
-        builder.logged_evictions()
+        builder.sessions()
     }
 }
 

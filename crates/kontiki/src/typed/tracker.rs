@@ -118,7 +118,7 @@ pub(crate) fn configure<S: TypedMachine>(mut builder: Builder<S>) -> Builder<S> 
         let is_new = raft.watch().borrow().term == Term(0);
         tokio::spawn(negotiate(raft.downgrade(), raft.identity().id, is_new, negotiation));
     };
-    let mut codec = SessionCodec::new().with_logged_evictions();
+    let mut codec = SessionCodec::new();
     codec.to_cached = TypedResponse::to_cached;
     builder.sessions = Some(codec);
     builder

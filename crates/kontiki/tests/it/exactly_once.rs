@@ -132,6 +132,20 @@ async fn a_joiner_uses_the_clusters_session_limits() {
     }
 }
 
+/// An eviction by size would depend on each node's encoding of the responses, and leave no entry.
+#[tokio::test]
+async fn an_eviction_is_an_entry_in_the_log() {
+    let cluster = Cluster::new(1);
+    let limits = SessionLimits { answer_bytes_max: 1, ..SessionLimits::default() };
+    let node = with_sessions(&cluster, 1).session_limits(limits).start().await.unwrap();
+    let session = node.session().await.unwrap();
+    let applied = session.propose("first").await.unwrap();
+    let mut status = node.watch_status().await.unwrap();
+    let evicted = status.wait_for(|status| applied.at.index < status.applied_index);
+    tokio::time::timeout(WAIT_LIMIT, evicted).await.expect("no entry follows").unwrap();
+    assert!(matches!(session.propose("second").await, Err(SessionError::Expired)));
+}
+
 /// Higher than the limits of any cluster in these tests.
 const LARGE: SessionLimits = SessionLimits { session_count_max: 9, answer_bytes_max: 1 << 30 };
 

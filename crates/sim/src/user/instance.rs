@@ -51,9 +51,6 @@ pub(super) trait Program: Send + Sync {
 
     /// Returns `None` if the release does not use client sessions.
     fn codec(&self) -> Option<Codec>;
-
-    /// See `Builder::logged_evictions`.
-    fn has_logged_evictions(&self) -> bool;
 }
 
 /// Encodes a release's responses for the session table.
@@ -132,7 +129,6 @@ pub(super) struct Release<S: ?Sized, C> {
     pub(super) generate: Option<Generator<S, C>>,
     pub(super) invariants: Vec<(String, Invariant<S>)>,
     pub(super) codec: Option<Codec>,
-    pub(super) has_logged_evictions: bool,
     finish: Finish<S, C>,
 }
 
@@ -140,14 +136,13 @@ struct Hooks<S: ?Sized, C> {
     generate: Generator<S, C>,
     invariants: Vec<(String, Invariant<S>)>,
     codec: Option<Codec>,
-    has_logged_evictions: bool,
 }
 
 impl<S: ?Sized, C> Release<S, C> {
     pub(super) fn into_program(self) -> Arc<dyn Program> {
-        let Self { generate, invariants, codec, has_logged_evictions, finish } = self;
+        let Self { generate, invariants, codec, finish } = self;
         let generate = generate.expect("call `commands` to set a command generator");
-        finish(Hooks { generate, invariants, codec, has_logged_evictions })
+        finish(Hooks { generate, invariants, codec })
     }
 }
 
@@ -191,7 +186,7 @@ where
         })
     };
     let (codec, finish) = (Some(Codec::of::<TypedResponse<A::Response>>()), Box::new(finish));
-    Release { generate: None, invariants: Vec::new(), codec, has_logged_evictions: true, finish }
+    Release { generate: None, invariants: Vec::new(), codec, finish }
 }
 
 /// Commands need not implement `Debug`. JSON cannot represent all of them, such as maps with tuple
@@ -247,7 +242,7 @@ where
         })
     };
     let (codec, finish) = (Some(Codec::of::<TypedResponse<A::Response>>()), Box::new(finish));
-    Release { generate: None, invariants: Vec::new(), codec, has_logged_evictions: true, finish }
+    Release { generate: None, invariants: Vec::new(), codec, finish }
 }
 
 pub(super) fn persistent<S>(
@@ -290,7 +285,7 @@ where
         })
     };
     let (codec, finish) = (None, Box::new(finish));
-    Release { generate: None, invariants: Vec::new(), codec, has_logged_evictions: false, finish }
+    Release { generate: None, invariants: Vec::new(), codec, finish }
 }
 
 struct Adapted<M, S: ?Sized, C> {
@@ -318,10 +313,6 @@ where
 
     fn codec(&self) -> Option<Codec> {
         self.hooks.codec
-    }
-
-    fn has_logged_evictions(&self) -> bool {
-        self.hooks.has_logged_evictions
     }
 }
 

@@ -293,15 +293,6 @@ impl<S: ?Sized + 'static, C: 'static> Check<S, C> {
         self
     }
 
-    /// Sets whether this release uses
-    /// [`Builder::logged_evictions`](kontiki::Builder::logged_evictions). The default is `true` for
-    /// [`check`] and `false` for [`check_machine`]. Pass `false` for a typed release that was built
-    /// with Kontiki 0.1.1.
-    pub fn logged_evictions(mut self, is_enabled: bool) -> Self {
-        self.release.has_logged_evictions = is_enabled;
-        self
-    }
-
     /// Sets the seeds, one per run. The default is `0..100`.
     pub fn seeds(mut self, seeds: impl IntoIterator<Item = u64>) -> Self {
         self.seeds = seeds.into_iter().collect();

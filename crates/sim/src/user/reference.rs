@@ -176,9 +176,7 @@ fn check_sessions(old: &Side, new: &Side, log: &[Logged]) -> Checked {
         let (count, bytes) = (machine.table.session_count(), machine.table.answer_bytes());
         message += &format!("\n  {name} release: {count} sessions, {bytes} bytes of responses");
     }
-    Err(message
-        + "\n  without `logged_evictions`, the size of the responses decides evictions; deploy it \
-           in a release with the old responses first")
+    Err(message)
 }
 
 /// A retry may be served by either release, from a response that the other one cached. One release

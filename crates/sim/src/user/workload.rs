@@ -91,10 +91,10 @@ impl Workload {
         proposals: &Proposals,
         node: NodeId,
     ) -> Result<(), Failure> {
-        let (Some(limits), Some(machine)) = (self.limits, machine(world, node)) else {
+        let Some(limits) = self.limits.filter(|_| machine(world, node).is_some()) else {
             return Ok(());
         };
-        let open = SessionPolicy::new(limits, machine.program.has_logged_evictions()).encode_open();
+        let open = SessionPolicy::new(limits).encode_open();
         client.poll(&mut Connection { world, proposals, node, open }, &mut self.rng)
     }
 
@@ -172,7 +172,7 @@ impl Process {
         self.maintaining.retain(|request| proposals.status(world, *request) == Status::InFlight);
         let is_due = self.maintaining.is_empty() && leader_term(world, id).is_some();
         let Some(machine) = machine(world, id).filter(|_| is_due) else { return Ok(()) };
-        for entry in machine.table.maintenance(machine.program.has_logged_evictions()) {
+        for entry in machine.table.maintenance() {
             let entry = Proposal::internal(entry, true, "(session maintenance)");
             self.maintaining.push(proposals.send(world, id, &entry)?);
         }

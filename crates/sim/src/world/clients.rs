@@ -1,6 +1,6 @@
 //! Client and operator requests.
 
-use kontiki::SessionCommand;
+use kontiki::{SessionCommand, SessionLimits, unstable::SessionPolicy};
 use kontiki_raft::{Bytes, Input, NodeId, ReadMode};
 
 use super::{World, place};
@@ -62,7 +62,7 @@ impl World {
             return self.propose(id, write, command, false);
         };
         let Some(session) = self.requests.session_of(client) else {
-            let open = SessionCommand::Open.encode();
+            let open = SessionPolicy::new(SessionLimits::default()).encode_open();
             return self.propose(id, Ask::Open { client }, open, true);
         };
         // A client has one request in flight. Earlier ones are complete or abandoned.

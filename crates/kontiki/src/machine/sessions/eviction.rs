@@ -1,11 +1,11 @@
 //! The limits of the session table, and evictions that the leader writes to the log.
 //!
 //! The size of a response is not in the log, so it can differ between releases of an application.
-//! With *logged evictions*, the table therefore never evicts by size. The leader closes the least
-//! recently used sessions with ordinary entries instead.
+//! The table therefore never evicts by size. The leader closes the least recently used sessions with
+//! ordinary entries instead.
 //!
-//! The mode is a marker in the top byte of the encoded size limit. Version 0.1.1 reads that as an
-//! unreachable limit, so it applies the same entries with the same results.
+//! Logs of releases up to 0.1.5 may rely on *unlogged* evictions, so every table starts in that mode.
+//! An entry that opens a session ends it, with a marker in the top byte of the encoded size limit.
 
 use kontiki_raft::Bytes;
 
@@ -27,14 +27,18 @@ pub struct SessionPolicy {
 }
 
 impl SessionPolicy {
-    /// Creates a policy.
+    /// Creates a policy with logged evictions.
     #[must_use]
-    pub fn new(limits: SessionLimits, logs_evictions: bool) -> Self {
-        Self { limits, logs_evictions }
+    pub fn new(limits: SessionLimits) -> Self {
+        Self { limits, logs_evictions: true }
+    }
+
+    pub(super) fn unlogged(limits: SessionLimits) -> Self {
+        Self { limits, logs_evictions: false }
     }
 
     /// Encodes the command that opens a session with this policy. The default keeps the table's
-    /// policy, and is the only one that version 0.1.0 can decode.
+    /// policy.
     #[must_use]
     pub fn encode_open(&self) -> Bytes {
         if *self == Self::default() {
@@ -74,13 +78,13 @@ impl SessionPolicy {
 
 impl SessionTable {
     /// Returns the session entries that the leader must propose: evictions, or the switch to logged
-    /// evictions if this node `prefers_logged` ones.
+    /// evictions.
     #[doc(hidden)] // public for the simulator
     #[must_use]
-    pub fn maintenance(&self, prefers_logged: bool) -> Vec<Bytes> {
+    pub fn maintenance(&self) -> Vec<Bytes> {
         if !self.policy.logs_evictions {
-            let is_due = prefers_logged && !self.sessions.is_empty();
-            let switch = || SessionPolicy { logs_evictions: true, ..self.policy }.encode_open();
+            let is_due = !self.sessions.is_empty();
+            let switch = || SessionPolicy::new(self.policy.limits).encode_open();
             return is_due.then(switch).into_iter().collect();
         }
         let mut excess = self.answer_bytes.saturating_sub(self.policy.limits.answer_bytes_max);
@@ -120,18 +124,18 @@ mod tests {
 
     #[test]
     fn logged_evictions_close_only_the_oldest_sessions_with_responses() {
-        let mut table = filled(SessionPolicy::new(LIMITS, true));
+        let mut table = filled(SessionPolicy::new(LIMITS));
         assert_eq!(SessionTable::decode(&table.encode(), LIMITS).as_ref(), Some(&table));
         let close = SessionCommand::Close { session: SessionId(2) }.encode();
-        assert_eq!((table.session_count(), table.maintenance(false)), (4, vec![close.clone()]));
+        assert_eq!((table.session_count(), table.maintenance()), (4, vec![close.clone()]));
         assert_eq!(table.step(Index(5), &close), SessionStep::Closed);
-        assert!(table.maintenance(true).is_empty());
+        assert!(table.maintenance().is_empty());
     }
 
     #[test]
     fn the_switch_to_logged_evictions_keeps_the_limits() {
-        let table = filled(SessionPolicy::new(LIMITS, false));
-        assert_eq!((table.session_count(), table.maintenance(false)), (2, vec![]));
-        assert_eq!(table.maintenance(true), [SessionPolicy::new(LIMITS, true).encode_open()]);
+        let table = filled(SessionPolicy::unlogged(LIMITS));
+        assert_eq!(table.session_count(), 2);
+        assert_eq!(table.maintenance(), [SessionPolicy::new(LIMITS).encode_open()]);
     }
 }

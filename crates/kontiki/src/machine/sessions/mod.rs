@@ -54,7 +54,7 @@ impl fmt::Display for SessionId {
 /// ```
 ///
 /// Only [`SessionTable`] decodes kind 4. A top byte of 0x81 in its `answer_bytes_max` selects
-/// [logged evictions](crate::Builder::logged_evictions), and the other bytes hold the limit.
+/// evictions through the log, and the other bytes hold the limit.
 ///
 /// A client in another process can number its own commands, so that any node deduplicates its
 /// retries:
@@ -292,7 +292,7 @@ impl SessionTable {
     #[must_use]
     pub fn new(limits: SessionLimits) -> Self {
         Self {
-            policy: SessionPolicy::new(limits, false),
+            policy: SessionPolicy::unlogged(limits),
             has_named_limits: false,
             sessions: BTreeMap::new(),
             by_use: BTreeMap::new(),
@@ -349,6 +349,7 @@ impl SessionTable {
         self.expire_answers();
     }
 
+    /// Evicts by size, which only a table without logged evictions does.
     fn expire_answers(&mut self) {
         let SessionPolicy { limits, logs_evictions } = self.policy;
         while !logs_evictions && limits.answer_bytes_max < self.answer_bytes && self.expire_one() {}
@@ -511,9 +512,7 @@ fn count(len: usize) -> u64 {
 }
 
 /// A response that can be cached in a [`SessionTable`]. Cached responses are replicated state, so
-/// the encoding must be lossless and deterministic. Its size decides evictions, so it must not
-/// change between releases unless the cluster uses
-/// [logged evictions](crate::Builder::logged_evictions).
+/// the encoding must be lossless and deterministic.
 pub trait SessionResponse: Sized {
     /// Serializes the response.
     fn to_bytes(&self) -> Bytes;

@@ -20,7 +20,7 @@ use crate::{
         replica::instance::{GroupFiles, Instance, Occupancy, TypedInstance},
     },
     node_logic::{
-        Applier, NodeSettings, Observer,
+        Applier, NodeSettings, Observer, SessionPolicy,
         lifecycle::{
             lineage::hash,
             open::{OpenOptions, OpenedNode, StoredNode},
@@ -107,15 +107,6 @@ impl<S: StateMachine> Machines<S> {
         self.sessions.get_or_insert_with(SessionCodec::new);
         self
     }
-
-    /// See [`Builder::logged_evictions`](crate::Builder::logged_evictions).
-    pub fn logged_evictions(mut self) -> Self
-    where
-        S::Response: SessionResponse,
-    {
-        self.sessions = Some(SessionCodec::new().with_logged_evictions());
-        self
-    }
 }
 
 impl<S: StateMachine> fmt::Debug for Machines<S> {
@@ -187,7 +178,7 @@ impl<S: StateMachine> Kind for Machines<S> {
         // The groups of a host share its store ID, but must not accept each other's state.
         let owner = StoreId(identity.store.get() ^ hash(spec.group.0.to_le_bytes()));
         check_owner(&mut builder.machine, owner, &recovered)?;
-        let session_policy = sessions.as_ref().map(|it| it.policy(builder.session_limits));
+        let session_policy = sessions.is_some().then(|| SessionPolicy::new(builder.session_limits));
 
         let snapshots = parts.files.open(&spec).map_err(|error| StartError::Log(error.into()))?;
         let log = Arc::new(parts.reader);

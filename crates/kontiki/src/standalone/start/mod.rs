@@ -69,9 +69,9 @@ impl<S: StateMachine> Builder<S> {
         let entry_recovery = self.entry_recovery()?;
         let keeps_identity = (self.join.is_some() || seeds.is_some()) && self.log_store.is_some();
         // A joining node adopts the policy recorded in the log.
-        let session_policy = sessions.as_ref().map(|sessions| match self.join {
+        let session_policy = sessions.is_some().then(|| match self.join {
             Some(_) => SessionPolicy::default(),
-            None => sessions.policy(self.session_limits),
+            None => SessionPolicy::new(self.session_limits),
         });
         let token = hash(self.cluster_token.bytes());
         let is_sole_founder = self.is_sole_founder(seeds.as_ref());

@@ -21,7 +21,7 @@ use kontiki_raft::{
 use crate::{
     Applied, AppliedHash, BoxFuture, Clock, Fault, NodeIdentity, ProposeError, Raft, StateMachine,
     node_logic::{
-        ApplierParts, Comparison, LogEvent, Reply, RequestId, Start,
+        ApplierParts, Comparison, LogEvent, Reply, RequestId, SessionPolicy, Start,
         lifecycle::open::{OpenOptions, OpenedNode, StoredNode},
     },
     runtime::{
@@ -98,7 +98,7 @@ impl<S: StateMachine> SteppedNode<S> {
     ) -> Result<(Self, ApplierParts<S>), RestoreError> {
         let builder = Raft::builder(identity.id.get(), stored.machine);
         let session_policy =
-            stored.sessions.as_ref().map(|sessions| sessions.policy(builder.session_limits));
+            stored.sessions.is_some().then(|| SessionPolicy::new(builder.session_limits));
         let stored = StoredNode { machine: builder.machine, ..stored };
         let extension = builder.extension;
         let complete = |handle| HandleParts { session_policy, extension, ..handle };

@@ -414,7 +414,8 @@ fn content(entry: &Entry) -> String {
             }
             match &entry.payload {
                 Payload::Session(content) => match SessionCommand::decode(content) {
-                    Some(SessionCommand::Open) => "open session".to_owned(),
+                    // An entry that also sets the limits is no `SessionCommand`.
+                    Some(SessionCommand::Open) | None => "open session".to_owned(),
                     _ => "close session".to_owned(),
                 },
                 _ => "command".to_owned(),

@@ -112,13 +112,6 @@ fn a_typed_response_may_grow_while_sessions_are_evicted() {
 }
 
 #[test]
-fn a_response_that_grows_after_a_release_without_logged_evictions_is_detected() {
-    let previous = returning::<Seat>().logged_evictions(false);
-    let failure = fails(returning::<Grown>().upgrade_from(previous), "evict different");
-    assert!(failure.message.contains(r#"{"seat":"#), "{failure}");
-}
-
-#[test]
 fn a_cached_response_that_the_other_release_misreads_is_detected() {
     let failure = fails(returning::<Required>().upgrade_from(returning::<Seat>()), "has cached");
     assert!(failure.message.contains("the new release reads as: no response"), "{failure}");
@@ -218,10 +211,8 @@ fn padded<const PADDING: usize>() -> Check<Padded<PADDING>, Bytes> {
 }
 
 #[test]
-fn the_response_of_a_byte_state_machine_may_only_grow_with_logged_evictions() {
-    fails(padded::<40>().upgrade_from(padded::<0>()), "evict different");
-    let previous = padded::<0>().logged_evictions(true);
-    let summary = padded::<40>().logged_evictions(true).upgrade_from(previous).seeds(0..3).run();
+fn the_response_of_a_byte_state_machine_may_grow() {
+    let summary = padded::<40>().upgrade_from(padded::<0>()).seeds(0..3).run();
     assert!(0 < summary.evictions && 0 < summary.retries, "{summary:?}");
 }
 

@@ -156,7 +156,7 @@ impl<A: App> Process<A> {
             recovered: opened.recovered,
             log: Arc::new(log.reader()),
             machine,
-            sessions: Some(Sessions::new(SessionCodec::new().with_logged_evictions())),
+            sessions: Some(Sessions::new(SessionCodec::new())),
             snapshots: Some(snapshots.clone()),
         };
         let start = stored.recover().unwrap();
