@@ -24,6 +24,7 @@
 //! To simulate only your own state machine, set `default-features = false`. Neither the store nor
 //! the server is then compiled.
 
+pub mod book;
 mod check;
 pub mod groups;
 pub mod identity;
@@ -44,7 +45,6 @@ pub use check::linear;
 pub use check::requests::{Ask, Outcome, Request};
 pub use kernel::{Dice, Draws, Stream};
 pub use kontiki_disk::sim::SimDisk;
-pub use report::book;
 pub use report::picture::Picture;
 pub use report::trace::{
     Event, Failure, JsonTrace, Listener, Listeners, Recorder, RunName, SHIVIZ_EXPRESSION,

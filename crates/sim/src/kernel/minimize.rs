@@ -2,11 +2,9 @@
 
 use std::{ops::Range, time::Duration};
 
-use crate::scenario::Scenario;
-
 /// The result of minimizing a failing scenario.
 #[derive(Clone, Debug)]
-pub struct Shrunk<S = Scenario> {
+pub struct Shrunk<S> {
     /// The minimized scenario.
     pub scenario: S,
     /// The failure message of the minimized scenario.

@@ -1,6 +1,5 @@
-//! Traces, the trace viewer and the runs shown in the Learning Raft chapters.
+//! Traces and the trace viewer.
 
-pub mod book;
 pub(crate) mod picture;
 pub(crate) mod stopwatch;
 pub(crate) mod trace;

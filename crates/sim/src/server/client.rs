@@ -25,11 +25,7 @@ use super::{
     methods::Method,
     replication::RaftHandle,
 };
-use crate::{
-    Draws,
-    report::trace::Note,
-    world::{Checked, machine::bytes_digest},
-};
+use crate::{Draws, report::trace::Note, workload::machine::bytes_digest, world::Checked};
 
 /// The users other than root.
 pub(super) const USERS: [&str; 2] = ["alice", "bob"];

@@ -8,8 +8,8 @@ use super::{
 };
 use crate::{
     Dice, Draws, MachineKind, NetworkSettings, Setup, Stream,
-    scenario::{LEADER, Scenario, Step, What},
-    swarm::{self, Kind, Trial},
+    scenario::{LEADER, Scenario, Step, Trial, What},
+    swarm::{self, Kind},
 };
 
 /// A key of the RNG that the Raft scenarios do not use.

@@ -26,12 +26,10 @@ use super::{
 use crate::{
     Failure, Outcome, SimDisk, World,
     kernel::{TaskFuture, poll_once},
-    world::{
-        application::{
-            ENVELOPE, ENVELOPE_EXEMPT, ENVELOPE_EXEMPT_WITHOUT_SPACE, ENVELOPE_WITHOUT_SPACE,
-        },
-        node::{Asked, Process},
+    workload::envelope::{
+        ENVELOPE, ENVELOPE_EXEMPT, ENVELOPE_EXEMPT_WITHOUT_SPACE, ENVELOPE_WITHOUT_SPACE,
     },
+    world::node::{Asked, Process},
 };
 
 /// How often the threads of an idle member check its store, as in production.

@@ -37,8 +37,8 @@ use kontiki::NodeId;
 use crate::{
     Failure, Recorder, World,
     kernel::lock,
-    scenario::Scenario,
-    swarm::{self, Options, Play, Progress, Report, Seen, Trial},
+    scenario::{Scenario, Trial},
+    swarm::{self, Options, Play, Progress, Report, Seen},
     world::node::Process,
 };
 use cluster::Phase;

@@ -34,8 +34,7 @@ use super::{
 };
 use crate::{
     Dice, Draws, Failure, Stream, World,
-    scenario::What,
-    swarm::Trial,
+    scenario::{Trial, What},
     world::{
         Checked,
         application::{Application, ApplicationMachine, OpenedStore},

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use kontiki_raft::{Index, NodeId};
 
-use super::{Seen, Trial, clients::Client, play::Play};
+use super::{Seen, clients::Client, play::Play};
 use crate::{
     kernel::{Dice, Draws, Stream},
     report::trace::Failure,
-    scenario::{Scenario, Step, What},
+    scenario::{Scenario, Step, Trial, What},
     world::{World, network::NetworkSettings},
 };
 

@@ -5,10 +5,10 @@
 
 use std::time::Duration;
 
-use super::{Kind, Trial};
+use super::Kind;
 use crate::{
     kernel::{Dice, Draws, Stream},
-    scenario::{LEADER, Scenario, Step, What},
+    scenario::{LEADER, Scenario, Step, Trial, What},
     world::{Setup, machine::MachineKind, network::NetworkSettings},
 };
 

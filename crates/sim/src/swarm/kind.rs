@@ -5,10 +5,9 @@
 
 use std::time::Duration;
 
-use super::Trial;
 use crate::{
     kernel::{Dice, Draws, Stream},
-    scenario::{LEADER, Scenario, Step, What},
+    scenario::{LEADER, Scenario, Step, Trial, What},
 };
 
 macro_rules! kinds {

@@ -23,7 +23,6 @@ mod seen;
 mod shrink;
 mod versions;
 
-pub use bounds::Trial;
 pub use draw::{draw, draw_with};
 pub use kind::Kind;
 pub use runner::{FailedWorld, Options, Progress, Report, current, run_many};

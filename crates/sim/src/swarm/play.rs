@@ -5,7 +5,7 @@ use std::time::Duration;
 use kontiki_raft::{EntryId, Index, NodeId};
 
 use super::{
-    Seen, Trial,
+    Seen,
     backups::BackupClient,
     batches::BatchLoad,
     clients::{Client, leader},
@@ -15,7 +15,7 @@ use super::{
 use crate::{
     check::requests::Outcome,
     report::trace::Failure,
-    scenario::{LEADER, Scenario, Step, What},
+    scenario::{LEADER, Scenario, Step, Trial, What},
     world::{World, network::NetworkSettings},
 };
 

@@ -24,7 +24,7 @@ pub fn shrink(
     scenario: &Scenario,
     tries_max: u64,
     fails: &mut dyn FnMut(&Scenario) -> Option<(Duration, String)>,
-) -> Option<Shrunk> {
+) -> Option<Shrunk<Scenario>> {
     let mut search = Search::start(scenario, tries_max, fails)?;
     search.simplify();
     Some(search.best)

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use kontiki_raft::NodeId;
 
-use super::{Trial, play::Play};
-use crate::report::trace::Failure;
+use super::play::Play;
+use crate::{report::trace::Failure, scenario::Trial};
 
 /// The size that a change of one member is charged against the limit on queued requests.
 const CHANGE_BYTES: usize = 1024;

@@ -10,7 +10,7 @@ use std::{
 use kontiki::{Bytes, NodeId, SessionId, SessionRefusal, Term};
 
 use super::{sessions::Reply, unencoded::Original};
-use crate::{Failure, Outcome, World, report::trace::Note, world::application::ENVELOPE};
+use crate::{Failure, Outcome, World, report::trace::Note, workload::envelope::ENVELOPE};
 
 /// An entry to propose.
 #[derive(Clone)]

@@ -25,11 +25,12 @@ use crate::{
     Dice, Draws, Failure, MachineKind, Recorder, Setup, Stream, World,
     kernel::lock,
     report::trace::Note,
-    scenario::{Scenario, Step, What},
-    swarm::{self, Play, Trial},
+    scenario::{Scenario, Step, Trial, What},
+    swarm::{self, Play},
+    workload::envelope::open_envelope,
     world::{
         Checked,
-        application::{Application, ApplicationMachine, OpenedStore, open_envelope},
+        application::{Application, ApplicationMachine, OpenedStore},
         node::NodeEvent,
     },
 };

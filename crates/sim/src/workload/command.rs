@@ -1,6 +1,7 @@
 //! The commands of simulated clients. Each is unique, so that the checker can track it.
 
-use kontiki_raft::Bytes;
+use kontiki::SessionCommand;
+use kontiki_raft::{Bytes, Entry, Payload};
 #[cfg(feature = "store")]
 use kontiki_store::{LeaseCommand, StoreCommand};
 
@@ -197,6 +198,18 @@ pub(crate) fn take_word(bytes: &mut &[u8]) -> Option<u64> {
     let (word, rest) = bytes.split_first_chunk()?;
     *bytes = rest;
     Some(u64::from_le_bytes(*word))
+}
+
+/// Returns the command in an entry, with or without a session.
+pub(crate) fn command_of(entry: &Entry) -> Option<Command> {
+    match &entry.payload {
+        Payload::Command(data) => Command::decode(data),
+        Payload::Session(content) => match SessionCommand::decode(content)? {
+            SessionCommand::Command { command, .. } => Command::decode(&command),
+            SessionCommand::Open | SessionCommand::Close { .. } => None,
+        },
+        Payload::Blank | Payload::Membership(_) => None,
+    }
 }
 
 #[cfg(test)]

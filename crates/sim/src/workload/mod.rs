@@ -1,12 +1,7 @@
-//! Simulated clients and the commands that they send.
+//! The commands of simulated clients and their meaning, which the nodes and the checkers share.
 
-#[cfg(feature = "store")]
-pub(crate) mod caller;
 pub(crate) mod command;
+pub(crate) mod envelope;
 #[cfg(feature = "store")]
-pub(crate) mod leases;
-#[cfg(feature = "store")]
-pub(crate) mod locks;
-pub(crate) mod versions;
-#[cfg(feature = "store")]
-pub(crate) mod watchers;
+pub(crate) mod keys;
+pub(crate) mod machine;

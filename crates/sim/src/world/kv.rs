@@ -17,9 +17,10 @@ use kontiki_store::{
     TxnRequest,
 };
 
-use crate::{
-    workload::command::{Action, Command, Stamp, take_word},
-    world::machine::{Effect, Machine},
+use crate::workload::{
+    command::{Action, Command, Stamp, take_word},
+    keys::{GUARD, KvEvent, guard_key, guard_value, value_key},
+    machine::{Effect, Machine},
 };
 
 /// A store and the simulator's bookkeeping for it.
@@ -42,22 +43,6 @@ pub(crate) struct Kv {
 enum Changed {
     All,
     These(Vec<i64>),
-}
-
-/// A history event, as the reference model represents it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct KvEvent {
-    pub(crate) revision: i64,
-    pub(crate) key: Bytes,
-    /// Empty if and only if the event is a deletion.
-    pub(crate) value: Bytes,
-    pub(crate) lease: i64,
-}
-
-impl KvEvent {
-    pub(crate) fn is_deletion(&self) -> bool {
-        self.value.is_empty()
-    }
 }
 
 impl Kv {
@@ -343,30 +328,6 @@ pub(crate) fn remove(disk: &SimDisk, dir: &Path) -> io::Result<()> {
         disk.remove(path)?;
     }
     disk.sync_dir(dir)
-}
-
-const GUARD: u8 = b's';
-const VALUE: u8 = b'v';
-
-pub(crate) fn value_key(key: u64) -> Bytes {
-    key_of(VALUE, key)
-}
-
-pub(crate) fn guard_key(client: u64) -> Bytes {
-    key_of(GUARD, client)
-}
-
-fn key_of(kind: u8, number: u64) -> Bytes {
-    let mut key = vec![kind];
-    key.extend_from_slice(&number.to_be_bytes());
-    key.into()
-}
-
-/// Encodes a client's latest operation and its index, in an order-preserving form.
-pub(crate) fn guard_value(sequence: u64, at: Index) -> Bytes {
-    let mut value = sequence.to_be_bytes().to_vec();
-    value.extend_from_slice(&at.get().to_be_bytes());
-    value.into()
 }
 
 fn number_of(mut bytes: &[u8]) -> u64 {

@@ -9,7 +9,7 @@
 
 pub(crate) mod application;
 pub(crate) mod batches;
-mod clients;
+pub(crate) mod clients;
 mod congestion;
 pub(crate) mod connections;
 mod exits;
@@ -25,6 +25,8 @@ pub(crate) mod node;
 #[cfg(feature = "server")]
 mod rebuild;
 pub(crate) mod runtime;
+pub(crate) mod versions;
+pub(crate) mod what;
 mod witnesses;
 
 use std::{cell::RefCell, collections::BTreeSet, path::Path, rc::Rc, sync::Arc, time::Duration};
@@ -36,7 +38,7 @@ use kontiki_raft::{Bytes, Config, Index, Membership, NodeId, Timestamp};
 use kontiki_store::StoreOptions;
 
 #[cfg(feature = "store")]
-use crate::workload::{leases::Holder, locks::Locker, watchers::Watchers};
+use crate::world::clients::{leases::Holder, locks::Locker, watchers::Watchers};
 use crate::{
     check::{
         invariants::{InvariantChecker, Violation},
@@ -46,13 +48,13 @@ use crate::{
     },
     kernel::{Dice, EventQueue, Stream, nanos},
     report::trace::{Failure, Note, Recorder},
-    workload::versions::Versions,
     world::{
         application::Application,
         machine::MachineKind,
         network::{Network, NetworkSettings},
         node::{Counts, Node, NodeEvent, NodeStatus, Saved},
         runtime::backups::CompletedBackup,
+        versions::Versions,
     },
 };
 #[cfg(not(feature = "store"))]

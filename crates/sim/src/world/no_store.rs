@@ -10,15 +10,11 @@ use kontiki_raft::{Bytes, EntryId, Index, NodeId};
 
 use crate::{
     report::trace::Failure,
-    workload::versions::Features,
-    world::{
-        Checked, World,
-        machine::{Effect, Machine, SimMachine},
-    },
+    workload::machine::{Effect, Machine},
+    world::{Checked, World, machine::SimMachine, versions::Features},
 };
 
 pub(crate) type Fatal = Infallible;
-pub(crate) type Granted = Infallible;
 
 /// The store options that a scenario records. They have no effect without the `store` feature.
 #[derive(Clone, Debug)]

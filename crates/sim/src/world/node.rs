@@ -18,9 +18,10 @@ use crate::{
     check::{node_history::NodeHistory, watched_log::WatchedLog},
     kernel::Clock,
     stepped::SimNode,
+    workload::machine::Machine,
     world::{
         kv::Kv,
-        machine::{Machine, SimMachine},
+        machine::SimMachine,
         runtime::{
             apply::WatchedReader,
             calls::Calls,

@@ -2,12 +2,14 @@
 
 use kontiki_raft::{Bytes, EntryId, Member, NodeId, Redundancy};
 
-use super::{
-    Checked, Setup, World,
-    application::{ENVELOPE_EXEMPT, ENVELOPE_EXEMPT_WITHOUT_SPACE},
-    genesis, place,
+use super::{Checked, Setup, World, genesis, place};
+use crate::{
+    Action, Ask,
+    workload::{
+        command::Command,
+        envelope::{ENVELOPE_EXEMPT, ENVELOPE_EXEMPT_WITHOUT_SPACE},
+    },
 };
-use crate::{Action, Ask, workload::command::Command};
 
 /// Whether a command is exempt from `require_two_copies`.
 pub(super) fn allows_single_copy(command: &Bytes) -> bool {

@@ -1,8 +1,8 @@
 //! Backups under faults, interrupted restores, and the restored clusters.
 
 use kontiki_sim::{
-    scenario::Scenario,
-    swarm::{Kind, Options, Trial, draw_with, run_many},
+    scenario::{Scenario, Trial},
+    swarm::{Kind, Options, draw_with, run_many},
 };
 
 use crate::tier::runs;

@@ -1,4 +1,4 @@
-//! The modules of the server, the library and the CLI form layers with one-way dependencies.
+//! The modules of the server, the library, the CLI and the simulator form layers with one-way dependencies.
 
 use kontiki_tidy::{File, Import, files, imports};
 
@@ -90,6 +90,11 @@ const CLI_LAYERS: &[&str] = &[
     "failure",
 ];
 
+const SIMULATOR_LAYERS: &[&str] = &[
+    "user", "identity", "groups", "labs", "book", "server", "swarm", "scenario", "world",
+    "stepped", "check", "report", "workload", "kernel",
+];
+
 const SRC: &str = "crates/server/src";
 
 fn violations(src: &str, layers: &[&str], files: &[File]) -> Vec<String> {
@@ -119,6 +124,14 @@ fn cli_layers_import_only_lower_layers() {
     let src = "crates/cli/src";
     let found = violations(src, CLI_LAYERS, &files(src, "rs"));
     assert!(found.is_empty(), "imports must follow {CLI_LAYERS:?}:\n{}", found.join("\n"));
+}
+
+/// The one exception replays scenario files: `swarm::play` passes those of the server on to it.
+#[test]
+fn simulator_layers_import_only_lower_layers() {
+    let src = "crates/sim/src";
+    let found = violations(src, SIMULATOR_LAYERS, &files(src, "rs"));
+    assert_eq!(found, ["swarm imports server"], "imports must follow {SIMULATOR_LAYERS:?}");
 }
 
 /// Checks a small crate in which `code` is the module `state::auth`.

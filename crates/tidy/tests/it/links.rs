@@ -31,7 +31,7 @@ fn check_target(path: &str, anchor: &str) -> Result<(), &'static str> {
     if let Some(page) = path.strip_prefix("docs/book/runs/") {
         let chapter = page.strip_suffix(".html").ok_or("not a trace page")?;
         let definition = format!("name: \"{chapter}\"");
-        let sources = files("crates/sim/src/report", "rs");
+        let sources = files("crates/sim/src/book", "rs");
         let exists = sources.iter().any(|file| file.text.contains(&definition));
         return exists.then_some(()).ok_or("no such chapter");
     }

@@ -39,10 +39,12 @@ use kontiki_raft::{
 };
 
 use self::witnesses::{Witnesses, is_copy_of};
-use crate::check::{
-    log_view::Delta,
-    model::command_of,
-    node_history::{Incarnation, NodeHistory, Pending},
+use crate::{
+    check::{
+        log_view::Delta,
+        node_history::{Incarnation, NodeHistory, Pending},
+    },
+    workload::command::command_of,
 };
 
 /// Describes a violated invariant.

@@ -9,17 +9,17 @@ mod store;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kontiki::{
-    SessionCommand, SessionLimits, SessionRefusal, SessionResponse, SessionStep, SessionTable,
-};
+use kontiki::{SessionLimits, SessionRefusal, SessionResponse, SessionStep, SessionTable};
 use kontiki_raft::{Bytes, Entry, Index, NodeId, Payload};
 #[cfg(feature = "store")]
 use kontiki_store::LeaseCommand;
 
 use crate::{
     check::invariants::Violation,
-    workload::command::{Action, Command, Stamp},
-    world::machine::{Effect, Machine, bytes_digest},
+    workload::{
+        command::{Action, Stamp, command_of},
+        machine::{Effect, Machine, bytes_digest},
+    },
 };
 
 /// The expected state at every committed index.
@@ -228,16 +228,4 @@ impl ReferenceModel {
 
 fn sessions_digest(sessions: &SessionTable) -> u64 {
     bytes_digest(&sessions.encode())
-}
-
-/// Returns the command in an entry, with or without a session.
-pub(crate) fn command_of(entry: &Entry) -> Option<Command> {
-    match &entry.payload {
-        Payload::Command(data) => Command::decode(data),
-        Payload::Session(content) => match SessionCommand::decode(content)? {
-            SessionCommand::Command { command, .. } => Command::decode(&command),
-            SessionCommand::Open | SessionCommand::Close { .. } => None,
-        },
-        Payload::Blank | Payload::Membership(_) => None,
-    }
 }

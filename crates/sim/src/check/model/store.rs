@@ -5,15 +5,12 @@ use std::{collections::BTreeMap, sync::Arc};
 use kontiki_raft::{Bytes, Entry, Index, NodeId};
 use kontiki_store::{KeyValue, WatchEvent};
 
-use super::{ReferenceModel, command_of};
+use super::ReferenceModel;
 use crate::{
     check::invariants::Violation,
     workload::{
-        command::{Action, Stamp},
-        watchers::WatchedKeys,
-    },
-    world::{
-        kv::{self, KvEvent},
+        command::{Action, Stamp, command_of},
+        keys::{KvEvent, WatchedKeys, guard_key, guard_value, value_key},
         machine::{Effect, Machine},
     },
 };
@@ -157,11 +154,11 @@ impl History {
         let (mut revision, mut compact) = self.revisions.last().copied().unwrap_or(EMPTY);
         if let (Some(Effect::Done), Some(command)) = (effect, command_of(entry)) {
             let session = command.stamp.map(|Stamp { session, sequence }| {
-                (kv::guard_key(session), kv::guard_value(sequence, entry.id.index))
+                (guard_key(session), guard_value(sequence, entry.id.index))
             });
             let value = match command.action {
                 Action::Put { key, .. } | Action::Append { key, .. } => {
-                    machine.value(key).map(|value| (kv::value_key(key), value))
+                    machine.value(key).map(|value| (value_key(key), value))
                 }
                 Action::Compact { keep } => {
                     let to = revision.saturating_sub(i64::try_from(keep).unwrap_or(0));
@@ -169,12 +166,12 @@ impl History {
                     None
                 }
                 Action::Delete { key } => {
-                    let key = kv::value_key(key);
+                    let key = value_key(key);
                     self.live(&key).is_some().then_some((key, Bytes::new()))
                 }
                 Action::PutWithLease { key, value, lease } | Action::Lock { key, value, lease } => {
                     revision += 1;
-                    self.push(KvEvent { revision, key: kv::value_key(key), value, lease });
+                    self.push(KvEvent { revision, key: value_key(key), value, lease });
                     None
                 }
                 Action::Lease(_) | Action::Note { .. } => None,
@@ -186,7 +183,7 @@ impl History {
             // All keys of an ended lease are deleted in one revision.
             for keys in machine.ended() {
                 revision += 1;
-                for key in keys.iter().map(|key| kv::value_key(*key)) {
+                for key in keys.iter().map(|key| value_key(*key)) {
                     self.push(KvEvent { revision, key, value: Bytes::new(), lease: 0 });
                 }
             }

@@ -13,9 +13,9 @@ use serde_json::Value;
 use super::{
     Detail, Event, Fate, Fault, How, Kind, Listener, Note, Run, RunName, Summary, Undelivered,
 };
-use crate::{
-    check::model::command_of, workload::command::Action,
-    world::application::ENVELOPE_EXEMPT_WITHOUT_SPACE,
+use crate::workload::{
+    command::{Action, command_of},
+    envelope::ENVELOPE_EXEMPT_WITHOUT_SPACE,
 };
 
 /// The format version. It changes when the meaning of a field changes, but not for new fields or

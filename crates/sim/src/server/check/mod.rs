@@ -26,7 +26,10 @@ use kontiki_server::{
 use kontiki_store::{Outcome, RangeRequest, Response, Store, StoredEvent};
 
 use super::{Coverage, coverage::Covered, executor::RpcId};
-use crate::world::{Checked, application::open_envelope, machine::bytes_digest};
+use crate::{
+    workload::{envelope::open_envelope, machine::bytes_digest},
+    world::Checked,
+};
 
 pub(super) use auth::{Auth, AuthEdit, Intent, Principal, ROOT, Restriction};
 

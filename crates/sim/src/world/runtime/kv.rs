@@ -14,14 +14,15 @@ use super::start::is_full;
 use crate::{
     kernel::{Stream, nanos},
     report::trace::Note,
-    workload::versions::Features,
+    workload::machine::Machine,
     world::{
         Checked, World,
         application::OpenedStore,
         data_dir,
         kv::{self, Kv},
-        machine::{Flip, Machine, MachineKind, SimMachine},
+        machine::{Flip, MachineKind, SimMachine},
         node::NodeEvent,
+        versions::Features,
     },
 };
 

@@ -26,10 +26,10 @@ use kontiki::{
 use kontiki_raft::{Body, Bytes, Envelope, Input, LogWrite, Message, NodeId, Purpose, Role};
 
 use crate::{
-    check::model::command_of,
     kernel::{Stream, nanos},
     report::trace::{Detail, Fate, Note, Summary, Undelivered},
     stepped::Output,
+    workload::command::command_of,
     world::{
         Checked, World,
         connections::Passage,

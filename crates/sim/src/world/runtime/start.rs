@@ -25,11 +25,12 @@ use crate::{
     kernel::{Clock, Stream},
     report::trace::{Detail, Note},
     stepped::{SimNode, default_options},
-    workload::versions::Features,
+    workload::machine::Machine,
     world::{
         Checked, World, data_dir,
-        machine::{Machine, MachineKind, SimMachine},
+        machine::{MachineKind, SimMachine},
         node::{Process, Saved},
+        versions::Features,
     },
 };
 

@@ -1,4 +1,13 @@
-//! Client and operator requests.
+//! Client and operator requests, and the clients of a store that run inside the event loop.
+
+#[cfg(feature = "store")]
+pub(crate) mod caller;
+#[cfg(feature = "store")]
+pub(crate) mod leases;
+#[cfg(feature = "store")]
+pub(crate) mod locks;
+#[cfg(feature = "store")]
+pub(crate) mod watchers;
 
 use kontiki::{SessionCommand, SessionLimits, unstable::SessionPolicy};
 use kontiki_raft::{Bytes, Input, NodeId, ReadMode};

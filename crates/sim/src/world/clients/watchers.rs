@@ -21,10 +21,11 @@ use kontiki_store::{
 use crate::{
     kernel::{Dice, Draws, Stream},
     report::trace::{Failure, Note},
-    workload::leases::{LEASED, LEASED_KEYS},
+    workload::keys::{WatchedKeys, guard_key, value_key},
     world::{
         Checked, World,
-        kv::{Kv, guard_key, value_key},
+        clients::leases::{LEASED, LEASED_KEYS},
+        kv::Kv,
         place,
     },
 };
@@ -45,35 +46,17 @@ pub(crate) struct Counts {
     pub(crate) refused: u64,
 }
 
-/// A watcher's key range and options.
-#[derive(Clone, Debug)]
-pub(crate) struct WatchedKeys {
-    first: Bytes,
-    /// The end of the range, with etcd's `range_end` semantics.
-    end: Bytes,
-    pub(crate) wants_prev: bool,
-}
-
-impl WatchedKeys {
-    fn draw(draws: &mut Draws) -> Self {
-        let all = Bytes::from_static(b"\0");
-        let (first, end) = match draws.below(6) {
-            0 => (all.clone(), all),
-            1 => (value_key(draws.below(3)), Bytes::new()),
-            2 => (value_key(100 + draws.below(3)), Bytes::new()),
-            3 => (value_key(draws.below(3)), value_key(101)),
-            4 => (value_key(LEASED), value_key(LEASED + LEASED_KEYS / 2)),
-            _ => (guard_key(0), value_key(2)),
-        };
-        Self { first, end, wants_prev: draws.percent(50) }
-    }
-
-    pub(crate) fn contain(&self, key: &Bytes) -> bool {
-        if self.end.is_empty() {
-            return *key == self.first;
-        }
-        self.first <= *key && (*key < self.end || self.end == b"\0"[..])
-    }
+fn draw_keys(draws: &mut Draws) -> WatchedKeys {
+    let all = Bytes::from_static(b"\0");
+    let (first, end) = match draws.below(6) {
+        0 => (all.clone(), all),
+        1 => (value_key(draws.below(3)), Bytes::new()),
+        2 => (value_key(100 + draws.below(3)), Bytes::new()),
+        3 => (value_key(draws.below(3)), value_key(101)),
+        4 => (value_key(LEASED), value_key(LEASED + LEASED_KEYS / 2)),
+        _ => (guard_key(0), value_key(2)),
+    };
+    WatchedKeys { first, end, wants_prev: draws.percent(50) }
 }
 
 /// One of the watchers of a client.
@@ -158,7 +141,7 @@ impl Client {
         let pause = draws.log_uniform(5_000..=5_000_000);
         let count = draws.within(1..=3);
         let watchers =
-            (0..count).map(|_| Watcher { keys: WatchedKeys::draw(&mut draws), next: 0 }).collect();
+            (0..count).map(|_| Watcher { keys: draw_keys(&mut draws), next: 0 }).collect();
         Self { number, draws, pause, wake: Duration::ZERO, watchers, session: None }
     }
 

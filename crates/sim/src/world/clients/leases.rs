@@ -13,12 +13,10 @@ use crate::{
     check::requests::Ask,
     kernel::{Dice, Draws, Stream, nanos},
     report::trace::{Failure, Note},
-    workload::{
-        caller::{Caller, Completion},
-        command::{Action, Command, number},
-    },
+    workload::command::{Action, Command, number},
     world::{
         Checked, World,
+        clients::caller::{Caller, Completion},
         node::{Asked, NodeEvent},
         place,
     },

@@ -10,12 +10,14 @@ use kontiki_store::LeaseCommand;
 use crate::{
     kernel::{Dice, Draws, Stream},
     report::trace::Failure,
-    workload::{
-        caller::{Caller, Completion},
-        command::{Action, number},
-        leases::index_place,
+    workload::command::{Action, number},
+    world::{
+        World,
+        clients::{
+            caller::{Caller, Completion},
+            leases::index_place,
+        },
     },
-    world::World,
 };
 
 /// The first of the keys that are used as locks. No other client accesses them.
