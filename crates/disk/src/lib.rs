@@ -1,8 +1,11 @@
 //! File access for Kontiki: the [`Disk`] trait, its implementations, and checksummed file formats.
 //!
+//! **This crate is internal.** Only the items documented here are supported, through their paths in
+//! `kontiki::storage` and `kontiki_sim`. The others can change in any release.
+//!
 //! A *segment* is a preallocated file of zeros to which *frames* are appended. Each frame's
 //! checksum is seeded with that of the previous frame, so reading a segment verifies the order and
-//! completeness of its frames. Where the chain breaks, [`Scan`] distinguishes a torn write from
+//! completeness of its frames. Where the chain breaks, `Scan` distinguishes a torn write from
 //! corruption. A torn write was never acknowledged and can be discarded. Corruption affects
 //! acknowledged data and is reported as an error.
 //!
@@ -38,27 +41,33 @@ mod salvage;
 mod scan;
 mod search;
 mod segment;
+#[doc(hidden)]
 pub mod sim;
 mod small_file;
 mod spare;
 mod zero_fill;
 
-pub use background_sync::BackgroundSync;
-pub use bytes::ByteReader;
 pub use disk::{Disk, DiskFile, DiskLock, DiskSpace};
 pub use error::DiskError;
-pub use frame::{
-    Encoded, FRAME_ALIGN, FRAME_USER_BYTES, Frame, FrameSpec, encode_frame, frame_len, unmask,
-};
-pub use growth::first_segment_bytes;
-pub use memory::{Call, MemoryDisk};
+pub use memory::MemoryDisk;
 pub use real::RealDisk;
 pub use reclaim::{FileRemoval, HeldFile};
-pub use retry::{spawn_thread, wait_out};
-pub use salvage::{Salvage, SalvagedFrame};
-pub use scan::{Scan, Tail, read_around};
-pub use search::{Survivors, find_survivors};
-pub use segment::{SEGMENT_HEADER_BYTES, SEGMENT_USER_BYTES, SegmentHeader, SegmentMagic};
 pub use small_file::SmallFile;
-pub use spare::{Spare, SparePool};
-pub use zero_fill::ZeroFill;
+// For Kontiki's own crates.
+#[doc(hidden)]
+pub use {
+    self::bytes::ByteReader,
+    background_sync::BackgroundSync,
+    frame::{
+        Encoded, FRAME_ALIGN, FRAME_USER_BYTES, Frame, FrameSpec, encode_frame, frame_len, unmask,
+    },
+    growth::first_segment_bytes,
+    memory::Call,
+    retry::{spawn_thread, wait_out},
+    salvage::{Salvage, SalvagedFrame},
+    scan::{Scan, Tail, read_around},
+    search::{Survivors, find_survivors},
+    segment::{SEGMENT_HEADER_BYTES, SEGMENT_USER_BYTES, SegmentHeader, SegmentMagic},
+    spare::{Spare, SparePool},
+    zero_fill::ZeroFill,
+};

@@ -2,6 +2,7 @@
 //!
 //! Start at [`Host`]. See the [guide](crate::guides::multiple_groups).
 
+#[doc(inline)]
 pub use kontiki_log::shared::{GroupId, HostId};
 
 pub use crate::multi::{

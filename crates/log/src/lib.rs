@@ -1,13 +1,16 @@
 //! The durable Raft log (write-ahead log) and snapshot files of Kontiki.
 //!
-//! A single [`Log`] performs all writes. It uses group commit: the hard state and entries of all
-//! pending batches form one record, which needs one write and one `fdatasync`. Any number of
-//! [`LogReader`]s can read entries concurrently.
+//! **This crate is internal.** Only the items that `kontiki::storage` and `kontiki::groups` re-export
+//! are supported, through those paths. The others can change in any release.
 //!
-//! [`Log::open`] performs crash recovery and discards a torn tail. If acknowledged data is corrupt,
+//! A single `Log` performs all writes. It uses group commit: the hard state and entries of all
+//! pending batches form one record, which needs one write and one `fdatasync`. Any number of
+//! `LogReader`s can read entries concurrently.
+//!
+//! `Log::open` performs crash recovery and discards a torn tail. If acknowledged data is corrupt,
 //! it quarantines and reports the data or returns an error, depending on [`OnDamage`].
 //!
-//! The [`shared`] module has the log that many Raft groups share.
+//! The `shared` module has the log that many Raft groups share.
 //!
 //! This crate defines the records, `kontiki-disk` provides framing and checksums, and
 //! `kontiki-raft` decides what to write. `docs/internals/log-format.md` specifies the on-disk
@@ -62,23 +65,32 @@ mod reader;
 mod record;
 mod recover;
 mod replay;
+#[doc(hidden)]
 pub mod reserve;
 mod segment;
+#[doc(hidden)]
 pub mod shared;
 mod snapshot;
 
-pub use bootstrap::{begin_after, is_unused_dir, lock_dir};
-pub use codec::{decode_membership, encode_membership};
+pub use bootstrap::begin_after;
 pub use error::LogError;
-pub use force::{
-    ForceReport, ForceRequest, force_single_member, force_single_member_with, last_entry,
-};
+pub use force::{ForceReport, ForceRequest, force_single_member, force_single_member_with};
 pub use identity::{Identity, IdentityRequest};
-pub use log::{Log, LogOptions, OnDamage, Opened, SpareMaker};
-pub use peers::{KnownPeers, PeerError, StoreChanged, move_removed_peers};
-pub use reader::LogReader;
-pub use recover::{DamageReport, RecoveryReport, TornTail};
-pub use snapshot::{
-    DamagedSnapshot, Receiving, SnapshotFileWriter, SnapshotInfo, SnapshotReader, SnapshotReceiver,
-    SnapshotSource, SnapshotView, Snapshots,
+pub use log::{LogOptions, OnDamage};
+pub use peers::KnownPeers;
+pub use snapshot::SnapshotView;
+// For Kontiki's own crates.
+#[doc(hidden)]
+pub use {
+    self::log::{Log, Opened, SpareMaker},
+    bootstrap::{is_unused_dir, lock_dir},
+    codec::{decode_membership, encode_membership},
+    force::last_entry,
+    peers::{PeerError, StoreChanged, move_removed_peers},
+    reader::LogReader,
+    recover::{DamageReport, RecoveryReport, TornTail},
+    snapshot::{
+        DamagedSnapshot, Receiving, SnapshotFileWriter, SnapshotInfo, SnapshotReader,
+        SnapshotReceiver, SnapshotSource, Snapshots,
+    },
 };

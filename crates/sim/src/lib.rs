@@ -1,63 +1,85 @@
-//! Kontiki's deterministic simulator, with fault injection and correctness checkers.
+//! Tests a replicated state machine in Kontiki's deterministic simulator, under injected faults.
 //!
-//! A [`World`] runs a cluster of real nodes and logs on one thread, with a
-//! simulated network, disks and clocks. The same seed always produces the same run. After every
-//! event, the Raft invariants are checked against each node's state and durable storage.
+//! A cluster of real nodes and logs runs on one thread, with a simulated network, disks and clocks.
+//! The same seed always produces the same run.
 //!
-//! - [`check()`], [`check_db`], [`check_machine`] and [`check_persistent`] simulate your own state
-//!   machine. Start here.
-//! - [`swarm`] runs randomized fault schedules, and [`scenario`] saves them as text for replay.
-//! - [`groups`] runs hosts with many Raft groups.
-//! - [`identity`] runs two clusters with stale names, wiped disks and copies.
-//! - [`labs`] runs the lab tests of MIT's distributed systems course.
-//! - [`linear`] checks client histories for linearizability.
-//! - [`SimDisk`] injects storage faults, and can be used without the rest of the simulator.
-//! - [`Picture`], [`JsonTrace`] and [`ShivizLog`] record runs for inspection.
+//! | Your application | Start at |
+//! | --- | --- |
+//! | A typed `Application` | [`check()`] |
+//! | An application on a database | [`check_db`] |
+//! | An in-memory `StateMachine` | [`check_machine`] |
+//! | A persistent `StateMachine` | [`check_persistent`] |
+//!
+//! [`SimDisk`] injects storage faults, and can be used without the rest of the simulator.
+//!
+//! The crate also simulates Kontiki itself, for its tests and for `kontiki sim`. Those items are
+//! hidden here, and can change in any release.
 //!
 //! # Features
 //!
-//! - `store` (default): the nodes can run `kontiki-store` as their state machine. Without it,
-//!   [`swarm`] generates only the other machine kinds, a node with [`MachineKind::Store`] fails to
-//!   start, and `Action::Lease` does not exist.
+//! - `store` (default): the nodes can run `kontiki-store` as their state machine.
 //! - `server`: the nodes can also run the etcd-compatible server. Implies `store`.
 //!
 //! To simulate only your own state machine, set `default-features = false`. Neither the store nor
 //! the server is then compiled.
 
-pub mod book;
 mod check;
-pub mod groups;
-pub mod identity;
 mod kernel;
-pub mod labs;
 mod report;
-pub mod scenario;
-#[cfg(feature = "server")]
-pub mod server;
-#[doc(hidden)] // for the simulations of the database adapters
-pub mod stepped;
-pub mod swarm;
 mod user;
 mod workload;
 mod world;
 
-pub use check::linear;
-pub use check::requests::{Ask, Outcome, Request};
-pub use kernel::{Dice, Draws, Stream};
+pub use kernel::Draws;
+#[doc(inline)]
 pub use kontiki_disk::sim::SimDisk;
-pub use report::picture::Picture;
-pub use report::trace::{
-    Event, Failure, JsonTrace, Listener, Listeners, Recorder, RunName, SHIVIZ_EXPRESSION,
-    ShivizLog, TextTrace, fail_on_panic,
-};
 pub use user::{
     Check, CheckFailure, CheckSummary, check, check_db, check_machine, check_persistent,
 };
-pub use workload::command::{Action, Stamp, number};
-pub use world::machine::MachineKind;
-pub use world::network::NetworkSettings;
-pub use world::node::{Counts, NodeStatus};
-pub use world::{Setup, World};
+
+// The rest is for the `kontiki` binary, and for the tests of Kontiki's own crates.
+#[doc(hidden)]
+pub mod book;
+#[doc(hidden)]
+pub mod groups;
+#[doc(hidden)]
+pub mod identity;
+#[doc(hidden)]
+pub mod labs;
+#[doc(hidden)]
+pub mod scenario;
+#[doc(hidden)]
+#[cfg(feature = "server")]
+pub mod server;
+#[doc(hidden)]
+pub mod stepped;
+#[doc(hidden)]
+pub mod swarm;
+
+#[doc(inline)]
+pub use scenario::Scenario;
+#[doc(hidden)]
+pub use {
+    check::{
+        linear,
+        requests::{Ask, Outcome, Request},
+    },
+    kernel::{Dice, Stream},
+    report::{
+        picture::Picture,
+        trace::{
+            Event, Failure, JsonTrace, Listener, Listeners, Recorder, RunName, SHIVIZ_EXPRESSION,
+            ShivizLog, TextTrace, fail_on_panic,
+        },
+    },
+    workload::command::{Action, Stamp, number},
+    world::{
+        Setup, World,
+        machine::MachineKind,
+        network::NetworkSettings,
+        node::{Counts, NodeStatus},
+    },
+};
 
 /// Compiles and runs the code blocks of the testing guide.
 #[cfg(doctest)]

@@ -129,6 +129,7 @@ pub struct Draws {
 
 impl Draws {
     /// Creates the sequence for actor `who` in `stream`.
+    #[doc(hidden)]
     #[must_use]
     pub const fn new(dice: Dice, stream: Stream, who: u64) -> Self {
         Self { dice, stream, who, count: 0 }

@@ -26,6 +26,7 @@ pub use trial::Trial;
 #[derive(Clone, Debug)]
 pub struct Scenario {
     /// The cluster, network and disk parameters.
+    #[doc(hidden)]
     pub setup: Setup,
     /// The number of clients.
     pub clients: u64,
@@ -39,8 +40,10 @@ pub struct Scenario {
     /// Whether the operator removes members without checking the health of the remaining ones.
     pub is_careless: bool,
     /// The trial to run after the faults have ended.
+    #[doc(hidden)]
     pub trial: Trial,
     /// The steps, in chronological order.
+    #[doc(hidden)]
     pub steps: Vec<Step>,
 }
 
