@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     Raft, ReadError, Rejection, Retry,
-    api::client_session::{DEFAULT_TIMEOUT, RETRY_BACKOFF, deadline_after},
+    api::client_session::{DEFAULT_TIMEOUT, RETRY_BACKOFF},
     runtime::request::Request,
 };
 
@@ -60,7 +60,7 @@ impl From<Failure> for QueryError {
 
 impl<A: Transactional<D>, D: Database> Raft<Persistent<A, D>> {
     /// Runs a linearizable query, which observes every write acknowledged before this call. Works on
-    /// any node, and retries across leader changes for up to 30 seconds.
+    /// any node, and retries across leader changes until the [timeout](Self::with_timeout).
     ///
     /// If the application returns [`Poll::Pending`], this waits for an answer without a time limit.
     /// Use [`tokio::time::timeout`] to set one.
@@ -76,12 +76,12 @@ impl<A: Transactional<D>, D: Database> Raft<Persistent<A, D>> {
     ///
     /// This method is cancel safe. Dropping the future interrupts the query, if the database allows that.
     pub async fn query(&self, query: A::Query) -> Result<A::Answer, QueryError> {
-        self.prepare_query(A::version_of_query(&query), deadline_after(DEFAULT_TIMEOUT)).await?;
+        self.prepare_query(A::version_of_query(&query), self.retry_deadline()).await?;
         let query = Arc::new(query);
         loop {
             match self.answer(&query).await {
                 Err(Failure::Outdated { version, reason }) => {
-                    let deadline = deadline_after(DEFAULT_TIMEOUT);
+                    let deadline = self.retry_deadline();
                     Box::pin(self.wait_for_schema(version, reason, false, deadline)).await?;
                 }
                 result => return Ok(result?),

@@ -142,7 +142,7 @@ fn a_command_times_out_while_the_runtime_of_its_node_is_blocked() {
     let session = runtime.block_on(async {
         let builder = Raft::builder(1, List::default()).data_dir(dir.path()).sessions();
         let raft = builder.bootstrap([(1, "127.0.0.1:0")]).start().await.unwrap();
-        raft.session_within(LONG).await.unwrap()
+        raft.clone().with_timeout(LONG).session().await.unwrap()
     });
     let other = Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
     let result = other.block_on(async { timeout(2 * LONG, session.propose("a")).await });

@@ -28,7 +28,7 @@ async fn a_write_without_a_leader_is_rejected_and_never_applied() {
     assert_eq!(node.execute(1).await.unwrap(), 1);
     cluster.isolate(id);
     node.watch().wait_for(|state| state.leader.is_none()).await.unwrap();
-    let error = node.execute_within(TIMEOUT, 10).await.unwrap_err();
+    let error = node.clone().with_timeout(TIMEOUT).execute(10).await.unwrap_err();
     assert_eq!(error.retry(), Retry::Safe, "{error}");
     // This write waits behind anything that the first has left in the node.
     let (sum, ()) = tokio::join!(node.execute(100), async { cluster.heal() });
@@ -43,7 +43,7 @@ async fn a_write_that_a_leader_has_logged_may_still_be_applied() {
     let node = cluster.node(id);
     assert_eq!(node.execute(1).await.unwrap(), 1);
     cluster.stop(3 - id).await;
-    let error = node.execute_within(TIMEOUT, 10).await.unwrap_err();
+    let error = node.clone().with_timeout(TIMEOUT).execute(10).await.unwrap_err();
     cluster.restart(3 - id).await;
     // On a slow machine, the leader may have stepped down before the write.
     let expected = if error.retry() == Retry::AtRisk { 11 } else { 1 };

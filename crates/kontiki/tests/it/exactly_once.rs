@@ -37,7 +37,7 @@ async fn a_session_command_is_applied_once_across_leader_changes() {
         nodes.push(with_sessions(&cluster, id).start().await.unwrap());
     }
     leader(&nodes).await;
-    let session = nodes[0].session().await.unwrap().with_patience(Duration::from_secs(60));
+    let session = nodes[0].session().await.unwrap().with_timeout(Duration::from_secs(60));
     let is_transferring = Arc::new(AtomicBool::new(true));
     let client = {
         let is_transferring = Arc::clone(&is_transferring);
@@ -86,7 +86,7 @@ async fn session_limits_are_fixed_at_bootstrap() {
     let cluster = Cluster::new(1);
     let limits = SessionLimits { session_count_max: 1, ..SessionLimits::default() };
     let node = with_sessions(&cluster, 1).session_limits(limits).start().await.unwrap();
-    let first = node.session_within(WAIT_LIMIT).await.unwrap();
+    let first = node.clone().with_timeout(WAIT_LIMIT).session().await.unwrap();
     let second = node.session().await.unwrap();
     let expired = first.propose("x").await;
     assert!(matches!(expired, Err(SessionError::Expired)), "{expired:?}");
@@ -106,7 +106,7 @@ async fn a_joiner_uses_the_clusters_session_limits() {
     let compaction = Compaction { keep_bytes: 0, ..Compaction::default() };
     let with_limits = with_sessions(&cluster, 1).session_limits(limits).compaction(compaction);
     let node = with_limits.start().await.unwrap();
-    let expired = node.session_within(WAIT_LIMIT).await.unwrap();
+    let expired = node.clone().with_timeout(WAIT_LIMIT).session().await.unwrap();
     for (name, others) in [("second", SessionLimits::default()), ("third", LARGE)] {
         let address = free_address();
         let (to, context) = ((*address).into(), Bytes::new());
@@ -120,7 +120,7 @@ async fn a_joiner_uses_the_clusters_session_limits() {
             .session_limits(others)
             .tune(quick);
         let joined = joiner.start().await.unwrap();
-        let newest = joined.session_within(WAIT_LIMIT).await.unwrap();
+        let newest = joined.clone().with_timeout(WAIT_LIMIT).session().await.unwrap();
         for through in [&node, &joined] {
             let refused = expired.through(through.clone()).propose("x").await;
             assert!(matches!(refused, Err(SessionError::Expired)), "{name}: {refused:?}");

@@ -127,7 +127,8 @@ async fn a_removed_node_fails_without_retrying() {
     let removal = ChangeSet::one(Change::Remove(NodeId(id)));
     cluster.node(leader).change_membership(removal).await.unwrap();
     removed.removed().await.unwrap();
-    let result = timeout(WAIT_LIMIT, removed.execute_within(Duration::MAX, 1)).await.unwrap();
+    let result =
+        timeout(WAIT_LIMIT, removed.clone().with_timeout(Duration::MAX).execute(1)).await.unwrap();
     assert_eq!(result.unwrap_err().retry(), Retry::Elsewhere);
 }
 

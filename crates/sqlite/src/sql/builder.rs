@@ -280,10 +280,7 @@ impl<E: Extension> Builder<E> {
         let rehearsals = Arc::new(Rehearsals::new(self.settings.write_timeout));
         let machine = self.settings.open()?.with_rehearser(Arc::clone(&rehearsals) as _);
         let connect = |raft| {
-            Db::new(Local {
-                raft,
-                transactions: Arc::new(transaction::Queue::new(rehearsals, self.settings.scripts)),
-            })
+            Db::new(Local::new(raft, transaction::Queue::new(rehearsals, self.settings.scripts)))
         };
         Ok((machine, Box::new(connect)))
     }

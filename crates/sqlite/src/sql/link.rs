@@ -42,6 +42,15 @@ pub struct Local<E: Extension = ()> {
 }
 
 impl<E: Extension> Local<E> {
+    pub(super) fn new(
+        raft: Raft<Persistent<Sql<E>, Sqlite>>,
+        transactions: transaction::Queue,
+    ) -> Self {
+        let link = Self { raft, transactions: Arc::new(transactions) };
+        let timeout = link.patience();
+        Self { raft: link.raft.with_timeout(timeout), ..link }
+    }
+
     /// A write must have the time to be rehearsed and applied.
     pub(super) fn patience(&self) -> Duration {
         PATIENCE.max(3 * self.transactions.timeout())
@@ -55,7 +64,7 @@ impl<E: Extension> Requests<E> for Local<E> {
         &self,
         command: SqlCommand<E::Command>,
     ) -> Result<SqlResponse<E::Response>, Error> {
-        Ok(self.raft.execute_within(self.patience(), command).await?)
+        Ok(self.raft.execute(command).await?)
     }
 
     async fn query(&self, query: SqlQuery<E::Query>) -> Result<SqlAnswer<E::Answer>, Error> {

@@ -10,13 +10,17 @@ mod status;
 #[cfg(feature = "serde")]
 mod weak;
 
-use std::{fmt, panic::AssertUnwindSafe, sync::Arc};
+use std::{fmt, panic::AssertUnwindSafe, sync::Arc, time::Duration};
 
 use kontiki_raft::{Index, Rejection, SoftState};
-use tokio::sync::{mpsc, watch};
+use tokio::{
+    sync::{mpsc, watch},
+    time::Instant,
+};
 
 #[cfg(feature = "serde")]
 pub(crate) use self::weak::WeakRaft;
+use super::client_session::{DEFAULT_TIMEOUT, deadline_after};
 use crate::{
     Fault, NodeIdentity, ProposeError, ReadError, SnapshotError, StateMachine,
     node_logic::{SessionPolicy, lifecycle::record::Record},
@@ -42,6 +46,7 @@ pub struct Raft<S: StateMachine> {
     extension: Option<AssertUnwindSafe<Arc<dyn Adapter>>>,
     application: Arc<str>,
     apply_before: Option<Index>,
+    pub(super) timeout: Duration,
 }
 
 impl<S: StateMachine> Raft<S> {
@@ -70,7 +75,28 @@ impl<S: StateMachine> Raft<S> {
             extension,
             application,
             apply_before,
+            timeout: DEFAULT_TIMEOUT,
         }
+    }
+
+    /// Sets how long this handle retries a request across leader changes. The default is 30 seconds.
+    /// Later clones and [sessions](Self::session) inherit the setting, and other handles keep theirs.
+    ///
+    /// This covers sessions, numbered and typed commands, and a database's queries. At the timeout, a
+    /// command that no leader has received is withdrawn and rejected. Any other may still be applied.
+    /// A node that is too busy to tell delays the error by up to 250 ms.
+    ///
+    /// Requests that make one attempt, such as [`propose`](Self::propose) and [`read`](Self::read),
+    /// end at the node's [`request_timeout`](crate::Builder::request_timeout) instead.
+    #[must_use]
+    pub fn with_timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
+        self
+    }
+
+    /// When to stop retrying a request that starts now.
+    pub(crate) fn retry_deadline(&self) -> Instant {
+        deadline_after(self.timeout)
     }
 
     /// The state of the adapter that [configured](StateMachine::configure) this node.
@@ -181,6 +207,7 @@ impl<S: StateMachine> Clone for Raft<S> {
             extension: self.extension.as_ref().map(|it| AssertUnwindSafe(Arc::clone(it))),
             application: Arc::clone(&self.application),
             apply_before: self.apply_before,
+            timeout: self.timeout,
         }
     }
 }

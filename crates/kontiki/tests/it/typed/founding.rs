@@ -136,7 +136,12 @@ async fn a_held_version_allows_a_rollback_until_it_is_released() {
     let machine = move |id| if id == 1 { held() } else { Typed::default() };
     let mut cluster = Cluster::configured(2, machine, |it| it).await;
     assert_eq!(version_of_command(&cluster.node(2)).await, 1);
-    let reset = cluster.node(2).execute_within(Duration::from_millis(300), NewCommand::Reset).await;
+    let reset = cluster
+        .node(2)
+        .clone()
+        .with_timeout(Duration::from_millis(300))
+        .execute(NewCommand::Reset)
+        .await;
     assert!(matches!(reset, Err(ExecuteError::Version(_))), "{reset:?}");
 
     cluster.node(2).snapshot_now().await.unwrap();

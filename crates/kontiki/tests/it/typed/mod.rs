@@ -161,8 +161,12 @@ async fn a_new_command_waits_for_the_last_member_which_then_cannot_be_downgraded
     let (new, _third) = (mixed.start::<New<true>>(2).await, mixed.start::<New<true>>(3).await);
     assert_eq!(new.execute(NewCommand::Add { times: None, step: 5 }).await.unwrap(), Ok(5));
     assert_eq!(old.execute(ONE).await.unwrap(), Ok(6));
-    let error =
-        new.execute_within(Duration::from_millis(300), NewCommand::Reset).await.unwrap_err();
+    let error = new
+        .clone()
+        .with_timeout(Duration::from_millis(300))
+        .execute(NewCommand::Reset)
+        .await
+        .unwrap_err();
     assert!(matches!(error, ExecuteError::Version(_)) && error.retry() == Retry::Safe, "{error}");
     assert!(error.to_string().contains("n1 has not reported"), "{error}");
 

@@ -138,7 +138,7 @@ async fn assert_refuses(world: &mut World, id: u64) {
     let raft = world.raft(id);
     let served = async {
         tokio::join!(
-            async { raft.execute_within(LIMIT, SELECT.into()).await.is_ok() },
+            async { raft.clone().with_timeout(LIMIT).execute(SELECT.into()).await.is_ok() },
             async { matches!(timeout(LIMIT, raft.query_stale(SELECT.into())).await, Ok(Ok(_))) },
             async { matches!(timeout(LIMIT, raft.query(SELECT.into())).await, Ok(Ok(_))) },
             async { raft.read_barrier().await.is_ok() },
