@@ -7,4 +7,4 @@ pub use kontiki_raft::{
     Tolerance,
 };
 
-pub use crate::{metrics::entry_timing::EntryTimes, node_logic::status::NodeIdentity};
+pub use crate::node_logic::status::NodeIdentity;

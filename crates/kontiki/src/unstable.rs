@@ -6,9 +6,12 @@ pub use kontiki_raft::RaftCore;
 use crate::{
     Applied, Bytes, ProposeError, Raft, StateMachine, Timestamp, runtime::request::Deadline,
 };
-#[cfg(feature = "serde")]
-pub use crate::{db::control::poll_upgrade, typed::stamp::context_of};
 pub use crate::{
+    api::handle::unstable::{
+        abandon_state, before_founding, entry_times, request_snapshot, set_state_corrupt,
+        with_isolation,
+    },
+    metrics::entry_timing::EntryTimes,
     multi::{Assembled, Executor, FrameSink, HostLane, Job, JobQueue, Network, Pool},
     node_logic::*,
     runtime::{
@@ -17,8 +20,10 @@ pub use crate::{
         mailbox::defer_deliveries,
     },
     standalone::stepped::{Proposal, SteppedNode, SteppedWorkers},
-    transport::tcp::http_clients::HttpRejection,
+    transport::{isolation::Isolation, tcp::http_clients::HttpRejection},
 };
+#[cfg(feature = "serde")]
+pub use crate::{db::control::poll_upgrade, typed::stamp::context_of};
 
 /// Like [`Raft::propose_until`], with a deadline on the node's clock.
 ///

@@ -15,14 +15,14 @@ use kontiki_raft::{Bytes, Config, NodeId};
 #[cfg(feature = "tls")]
 use crate::transport::tcp::Security;
 use crate::{
-    Clock, Compaction, Isolation, LogStore, Raft, SessionLimits, SessionResponse, StateMachine,
-    Streams, Transport,
+    Clock, Compaction, LogStore, Raft, SessionLimits, SessionResponse, StateMachine, Streams,
+    Transport,
     backup::{Source, StateKind, import},
     clock::lease_drift,
     machine::snapshots::SessionCodec,
     node_logic::lifecycle::record::Scope,
     runtime::handle_parts::Adapter,
-    transport::tcp::Connector,
+    transport::{isolation::Isolation, tcp::Connector},
 };
 
 type FoundingCheck = Box<dyn FnOnce() -> Result<(), String> + Send + Sync>;
@@ -724,12 +724,6 @@ impl<S: StateMachine> Builder<S> {
     /// [`listen`](Self::listen) or [`bootstrap`](Self::bootstrap).
     pub fn streams(mut self, streams: Streams) -> Self {
         self.connector.set_streams(streams);
-        self
-    }
-
-    /// Installs a switch that partitions this node from its peers, for demonstrations and tests.
-    pub fn isolation(mut self, isolation: &Isolation) -> Self {
-        self.isolation = Some(isolation.clone());
         self
     }
 

@@ -21,17 +21,6 @@ use crate::{
 const SEEDS_MAX: usize = 7;
 
 impl<S: StateMachine> Builder<S> {
-    /// Runs `check` on a blocking thread if this node is the first of its [seeds](Self::seeds), and is about
-    /// to found an empty cluster. After an error, `start` fails with that message, and the other seeds keep
-    /// waiting. A node that restarts, joins or restores does not run it.
-    pub fn before_founding(
-        mut self,
-        check: impl FnOnce() -> Result<(), String> + Send + Sync + 'static,
-    ) -> Self {
-        self.founding_check = Some(Box::new(check));
-        self
-    }
-
     /// Validates the settings of a node with seeds.
     pub(super) fn seed_settings(&self) -> Result<Option<Settings>, StartError> {
         let Some(mut seeds) = self.seeds.clone() else { return Ok(None) };

@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// A switch that simulates a network partition. See
-/// [`Builder::isolation`](crate::Builder::isolation). While it is on, all messages to and from
+/// [`with_isolation`](crate::unstable::with_isolation). While it is on, all messages to and from
 /// peers are dropped. A snapshot transfer in flight still completes.
 #[doc(alias = "partition")]
 #[derive(Clone, Debug, Default)]
@@ -36,7 +36,7 @@ impl Isolation {
 }
 
 /// Wraps the transport if an isolation switch is configured.
-pub(crate) fn with_isolation(
+pub(crate) fn isolatable(
     transport: Box<dyn Transport>,
     isolation: Option<Isolation>,
 ) -> Box<dyn Transport> {

@@ -27,9 +27,9 @@ pub(crate) mod guard;
 pub(crate) mod isolation;
 pub(crate) mod tcp;
 
+use self::isolation::Isolation;
 pub use self::{
     channel::ChannelTransport,
-    isolation::Isolation,
     tcp::{AcceptError, Discovered, Streams, TcpTransport, discover},
 };
 use crate::{

@@ -1,6 +1,6 @@
 //! Three nodes in one process, over real sockets and on real disks.
 
-use kontiki::Isolation;
+use kontiki::unstable::{Isolation, with_isolation};
 
 use crate::support::{Cluster, eventually, leader};
 
@@ -51,7 +51,7 @@ async fn a_partitioned_leader_is_replaced_and_its_log_is_truncated() {
     let switches: [Isolation; 3] = Default::default();
     let mut nodes = Vec::new();
     for (id, switch) in (1..).zip(&switches) {
-        let builder = cluster.builder(id).isolation(switch);
+        let builder = with_isolation(cluster.builder(id), switch);
         nodes.push(builder.start().await.expect("the node starts"));
     }
     let old = leader(&nodes).await;

@@ -80,7 +80,7 @@ async fn the_last_voter_with_usable_data_cannot_be_removed() {
     let cluster = Cluster::new(2);
     let nodes = cluster.start_all().await;
     nodes[0].propose("x").await.unwrap();
-    nodes[1].set_state_corrupt(true).unwrap();
+    kontiki::unstable::set_state_corrupt(&nodes[1], true).unwrap();
     until_reported(&nodes[0], 0, None).await;
     // If node 2 was the leader, it hands over. A change during that has an unknown outcome.
     let leads = || async {
@@ -90,7 +90,7 @@ async fn the_last_voter_with_usable_data_cannot_be_removed() {
     let remove = || nodes[0].change_membership(ChangeSet::one(Change::Remove(NodeId(1))));
     let error = remove().await.unwrap_err();
     assert!(matches!(error, ProposeError::Rejected(Rejection::NoQuorum)), "{error}");
-    nodes[1].set_state_corrupt(false).unwrap();
+    kontiki::unstable::set_state_corrupt(&nodes[1], false).unwrap();
     assert!(remove().await.unwrap().voters().eq([NodeId(2)]));
 }
 

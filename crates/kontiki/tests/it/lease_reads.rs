@@ -7,7 +7,10 @@ use std::{
     time::Duration,
 };
 
-use kontiki::{BoxFuture, Clock, Isolation, MonotonicClock, ReadMode, Timestamp};
+use kontiki::{
+    BoxFuture, Clock, MonotonicClock, ReadMode, Timestamp,
+    unstable::{Isolation, with_isolation},
+};
 use tokio::sync::oneshot;
 
 use crate::support::{Cluster, eventually};
@@ -75,7 +78,7 @@ async fn read_after_stall(readings: usize) {
     for id in 1..=3 {
         let clock = StallingClock::default();
         let builder = cluster.builder(id).lease_reads(500).request_timeout(Duration::from_secs(1));
-        let builder = builder.clock(clock.clone()).isolation(&isolation);
+        let builder = with_isolation(builder.clock(clock.clone()), &isolation);
         nodes.push((builder.start().await.unwrap(), clock));
     }
     let (leader, clock) = eventually("a leader holds a lease", || async {

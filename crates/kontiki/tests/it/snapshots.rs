@@ -3,8 +3,9 @@
 use std::{fs, path::PathBuf, sync::atomic::Ordering, time::Duration};
 
 use kontiki::{
-    Builder, Compaction, Index, Isolation, ProposeError, Raft, ReadError, Rejection, SnapshotError,
+    Builder, Compaction, Index, ProposeError, Raft, ReadError, Rejection, SnapshotError,
     StartError,
+    unstable::{Isolation, with_isolation},
 };
 
 use crate::{
@@ -257,7 +258,7 @@ async fn queued_snapshots_are_kept_until_they_are_restored() {
     for (id, switch) in (1..).zip(&switches) {
         let compaction =
             Compaction { snapshot_after_bytes: 100_000, keep_bytes: 0, slow_follower_bytes_max: 1 };
-        let builder = often(cluster.builder(id)).compaction(compaction).isolation(switch);
+        let builder = with_isolation(often(cluster.builder(id)).compaction(compaction), switch);
         nodes.push(builder.start().await.unwrap());
     }
     let at = leader(&nodes).await;

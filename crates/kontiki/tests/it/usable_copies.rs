@@ -8,8 +8,9 @@ use std::{
 };
 
 use kontiki::{
-    Builder, Bytes, Change, ChangeSet, Command, EntryId, Isolation, NodeId, ProposeError, Raft,
-    Rejection, StateMachine,
+    Builder, Bytes, Change, ChangeSet, Command, EntryId, NodeId, ProposeError, Raft, Rejection,
+    StateMachine,
+    unstable::{Isolation, with_isolation},
 };
 use tokio::time::timeout;
 
@@ -117,7 +118,7 @@ async fn a_learner_does_not_acknowledge_a_single_copy_if_two_are_required() {
     let isolations = [Isolation::default(), Isolation::default()];
     let start = async |id, isolation| {
         let builder = cluster.builder(id).bootstrap_witness(3).require_two_copies();
-        builder.isolation(isolation).start().await.unwrap()
+        with_isolation(builder, isolation).start().await.unwrap()
     };
     let witness = Raft::witness().data_dir(cluster.data_dir(3)).tune(quick);
     let witness = witness.log_options(small_log()).bootstrap(cluster.members.clone());

@@ -5,7 +5,7 @@ use std::sync::{
     atomic::{AtomicBool, Ordering},
 };
 
-use kontiki::Isolation;
+use kontiki::unstable::Isolation;
 
 /// Fault injection controls for one server. Clones share the same state.
 #[derive(Clone, Debug, Default)]

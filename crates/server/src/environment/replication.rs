@@ -6,8 +6,9 @@ use std::{
 };
 
 use kontiki::{
-    Applied, Bytes, ChangeSet, EntryTimes, Health, Index, Membership, NodeId, ProposeError, Raft,
-    ReadError, ReadMode, SoftState, StateMachine, Status, TransferError,
+    Applied, Bytes, ChangeSet, Health, Index, Membership, NodeId, ProposeError, Raft, ReadError,
+    ReadMode, SoftState, StateMachine, Status, TransferError,
+    unstable::{self, EntryTimes},
 };
 use tokio::sync::watch;
 
@@ -21,7 +22,7 @@ pub trait NodeInfo: Send + Sync {
     /// See [`Raft::health`].
     fn health(&self) -> BoxFuture<'_, Result<Health, ReadError>>;
 
-    /// See [`Raft::entry_times`].
+    /// See [`unstable::entry_times`].
     fn entry_times(&self, index: Index) -> BoxFuture<'_, Result<EntryTimes, ReadError>>;
 
     /// See [`Raft::watch`].
@@ -40,7 +41,7 @@ pub trait Replication<R>: NodeInfo {
         timeout: Duration,
     ) -> BoxFuture<'_, Result<Applied<R>, ProposeError>>;
 
-    /// See [`Raft::set_state_corrupt`].
+    /// See [`unstable::set_state_corrupt`].
     ///
     /// # Errors
     ///
@@ -54,14 +55,14 @@ pub trait Replication<R>: NodeInfo {
     /// Fails if the node has stopped or is overloaded.
     fn report_durable(&self, upto: Index) -> Result<(), ReadError>;
 
-    /// See [`Raft::abandon_state`].
+    /// See [`unstable::abandon_state`].
     ///
     /// # Errors
     ///
     /// Fails if the node has stopped or is overloaded.
     fn abandon_state(&self, upto: Index) -> Result<(), ReadError>;
 
-    /// See [`Raft::request_snapshot`].
+    /// See [`unstable::request_snapshot`].
     ///
     /// # Errors
     ///
@@ -99,7 +100,7 @@ impl<S: StateMachine> NodeInfo for Raft<S> {
     }
 
     fn entry_times(&self, index: Index) -> BoxFuture<'_, Result<EntryTimes, ReadError>> {
-        Box::pin(Self::entry_times(self, index))
+        Box::pin(unstable::entry_times(self, index))
     }
 
     fn watch(&self) -> watch::Receiver<SoftState> {
@@ -124,7 +125,7 @@ impl<S: StateMachine> Replication<S::Response> for Raft<S> {
     }
 
     fn set_state_corrupt(&self, is_corrupt: bool) -> Result<(), ReadError> {
-        Self::set_state_corrupt(self, is_corrupt)
+        unstable::set_state_corrupt(self, is_corrupt)
     }
 
     fn report_durable(&self, upto: Index) -> Result<(), ReadError> {
@@ -132,11 +133,11 @@ impl<S: StateMachine> Replication<S::Response> for Raft<S> {
     }
 
     fn abandon_state(&self, upto: Index) -> Result<(), ReadError> {
-        Self::abandon_state(self, upto)
+        unstable::abandon_state(self, upto)
     }
 
     fn request_snapshot(&self) -> Result<(), ReadError> {
-        Self::request_snapshot(self)
+        unstable::request_snapshot(self)
     }
 
     fn read_barrier_with(&self, mode: ReadMode) -> BoxFuture<'_, Result<Index, ReadError>> {

@@ -67,7 +67,7 @@ pub(super) fn configure_node<S: StateMachine>(
         builder = builder.tls(tls);
     }
     if let Some(faults) = &options.faults {
-        builder = builder.isolation(faults.isolation());
+        builder = kontiki::unstable::with_isolation(builder, faults.isolation());
     }
     let mut listen = listen.iter().map(|address| sockets::everywhere(address));
     let builder = builder.listen(listen.next().unwrap_or_default());

@@ -13,7 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use kontiki::EntryTimes;
+use kontiki::unstable::EntryTimes;
 use tonic::Code;
 
 use crate::telemetry::{

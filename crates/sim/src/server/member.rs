@@ -12,7 +12,7 @@ use std::{
 
 use kontiki::{
     Applied, Bytes, EntryId, Health, Index, NodeId, NodeIdentity, ProposeError, ReadError,
-    Rejection, Status, Timestamp,
+    Rejection, Status, Timestamp, unstable,
 };
 use kontiki_server::simulation::{GUARDS_LEVEL, Handlers, Machine};
 
@@ -178,7 +178,8 @@ impl Member {
                 }
                 NodeRequest::SetStateCorrupt(is_corrupt) => {
                     // Like the server, this ignores a node that has stopped.
-                    drop(process(world, self.id).node.raft().set_state_corrupt(is_corrupt));
+                    let raft = process(world, self.id).node.raft();
+                    drop(unstable::set_state_corrupt(raft, is_corrupt));
                     world.accept_calls(self.id)?;
                     continue;
                 }
@@ -311,13 +312,13 @@ impl Member {
     fn abandon_state(&self, world: &mut World, upto: Index) -> Result<(), Failure> {
         self.check_other_copy(world, upto)?;
         world.node_mut(self.id).abandoned = upto;
-        drop(process(world, self.id).node.raft().abandon_state(upto));
+        drop(unstable::abandon_state(process(world, self.id).node.raft(), upto));
         world.accept_calls(self.id)
     }
 
     fn request_snapshot(&self, world: &mut World) -> Result<(), Failure> {
         world.invariants.on_snapshot_requested(self.id);
-        drop(process(world, self.id).node.raft().request_snapshot());
+        drop(unstable::request_snapshot(process(world, self.id).node.raft()));
         world.accept_calls(self.id)
     }
 

@@ -8,9 +8,9 @@ use std::{
 };
 
 use kontiki::{
-    Applied, Batch, Bytes, ChangeSet, Command, EntryId, EntryTimes, Health, Index, Membership,
-    NodeId, ProposeError, ReadError, ReadMode, SnapshotWriter as _, SoftState, StateHash,
-    StateMachine as _, Status, TransferError,
+    Applied, Batch, Bytes, ChangeSet, Command, EntryId, Health, Index, Membership, NodeId,
+    ProposeError, ReadError, ReadMode, SnapshotWriter as _, SoftState, StateHash,
+    StateMachine as _, Status, TransferError, unstable::EntryTimes,
 };
 use kontiki_server::simulation::{BoxFuture, Machine, NodeInfo, Replication, Reply};
 use tokio::sync::{oneshot, watch};

@@ -259,7 +259,7 @@ impl<E: Extension> Builder<E> {
         let resume = machine.postpone_migrations();
         let node = self.settings.clone().node(machine);
         let node = match initial {
-            Initial::Empty => node.before_founding(check),
+            Initial::Empty => kontiki::unstable::before_founding(node, check),
             Initial::Import(path, version) => node.import(path, version),
             Initial::Restore(path) => node.restore_file(path),
         };

@@ -167,35 +167,6 @@ impl<S: StateMachine> Raft<S> {
         self.submit(Request::ReportDurable(upto)).map_err(|refused| self.read_error(&refused))
     }
 
-    /// Lets the log be purged up to `upto`, although the state machine has not made these entries
-    /// durable. After a restart, the node then needs a snapshot from a peer.
-    ///
-    /// This bounds the log of a persistent state machine that can no longer follow it, and that
-    /// ignores entries and snapshots for the time being. Call
-    /// [`set_state_corrupt`](Self::set_state_corrupt) first, and then confirm with
-    /// [`health`](Self::health) that a serving member has applied `upto`. Otherwise, the last copy of
-    /// the entries may be lost. Entries that this node has not applied yet are not affected.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the node has stopped or is overloaded.
-    pub fn abandon_state(&self, upto: Index) -> Result<(), ReadError> {
-        self.submit(Request::AbandonState(upto)).map_err(|refused| self.read_error(&refused))
-    }
-
-    /// Stops applying entries until a snapshot from the leader has replaced the state. Use it to
-    /// resume after the state was [abandoned](Self::abandon_state).
-    ///
-    /// The snapshot covers at least one entry that this node has not applied, so an idle cluster
-    /// needs another proposal. The call has no effect without another data node.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the node has stopped or is overloaded.
-    pub fn request_snapshot(&self) -> Result<(), ReadError> {
-        self.submit(Request::AwaitSnapshot).map_err(|refused| self.read_error(&refused))
-    }
-
     /// Starts an election on this node, unless another node is the leader.
     ///
     /// # Errors

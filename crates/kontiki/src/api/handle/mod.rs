@@ -7,6 +7,7 @@ mod backup;
 mod proposals;
 mod reads;
 mod status;
+pub(crate) mod unstable;
 #[cfg(feature = "serde")]
 mod weak;
 

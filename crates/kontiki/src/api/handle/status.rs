@@ -1,12 +1,12 @@
 //! The methods that report a node's status.
 
-use kontiki_raft::{Health, Index, SoftState};
+use kontiki_raft::{Health, SoftState};
 use tokio::sync::{oneshot, watch};
 
 use super::Raft;
 use crate::{
-    EntryTimes, Fault, NodeIdentity, ReadError, StateMachine, Status,
-    node_logic::lifecycle::lineage::Lineage, runtime::request::Request,
+    Fault, NodeIdentity, ReadError, StateMachine, Status, node_logic::lifecycle::lineage::Lineage,
+    runtime::request::Request,
 };
 
 impl<S: StateMachine> Raft<S> {
@@ -57,40 +57,6 @@ impl<S: StateMachine> Raft<S> {
     pub async fn health(&self) -> Result<Health, ReadError> {
         let (reply, response) = oneshot::channel();
         self.submit(Request::Health(reply)).map_err(|refused| self.read_error(&refused))?;
-        response.await.map_err(|_| ReadError::Stopped(self.fault()))
-    }
-
-    /// Tells the other members whether the state machine has found corruption in its data. While it
-    /// has, they do not count this node as a usable copy. The setting is not persisted.
-    ///
-    /// Call this before you ask [`health`](Self::health) whether another member could replace the
-    /// data. Two corrupt members then cannot both rely on each other.
-    ///
-    /// # Errors
-    ///
-    /// See [`status`](Self::status).
-    pub fn set_state_corrupt(&self, is_corrupt: bool) -> Result<(), ReadError> {
-        let request = Request::SetStateCorrupt(is_corrupt);
-        self.submit(request).map_err(|refused| self.read_error(&refused))
-    }
-
-    /// Returns when the entry at `index` was written, persisted, committed and applied on this
-    /// node.
-    ///
-    /// Use this to diagnose a slow request. For a slow read, pass the index returned by
-    /// [`read_barrier`](Self::read_barrier).
-    ///
-    /// # Errors
-    ///
-    /// See [`status`](Self::status).
-    ///
-    /// # Cancel safety
-    ///
-    /// This method is cancel safe.
-    pub async fn entry_times(&self, index: Index) -> Result<EntryTimes, ReadError> {
-        let (reply, response) = oneshot::channel();
-        self.submit(Request::EntryTimes { index, reply })
-            .map_err(|refused| self.read_error(&refused))?;
         response.await.map_err(|_| ReadError::Stopped(self.fault()))
     }
 

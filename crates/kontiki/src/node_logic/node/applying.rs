@@ -110,7 +110,7 @@ impl<S: StateMachine, W> Node<S, W> {
         self.applying.apply_stall.excuse();
     }
 
-    /// See [`Raft::abandon_state`](crate::Raft::abandon_state).
+    /// See [`abandon_state`](crate::unstable::abandon_state).
     pub(crate) fn abandon_state(&mut self, now: Timestamp, upto: Index) {
         // An entry that was applied early may not be in the durable log yet.
         let upto = upto.min(self.applying.applied_index).min(self.status().durable_index);

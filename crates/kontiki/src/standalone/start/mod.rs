@@ -20,7 +20,7 @@ use crate::{
         SessionPolicy,
         lifecycle::{lineage::hash, open::node_settings, reservation::twins, seeds::Settings},
     },
-    transport::{group_span, isolation::with_isolation},
+    transport::{group_span, isolation::isolatable},
 };
 
 impl<S: StateMachine> Builder<S> {
@@ -125,7 +125,7 @@ impl<S: StateMachine> Builder<S> {
             context,
             span,
         };
-        ready.start(with_isolation(network.into_transport(), self.isolation)).await
+        ready.start(isolatable(network.into_transport(), self.isolation)).await
     }
 
     fn seed_generators(&mut self) -> Result<(), StartError> {

@@ -105,7 +105,9 @@ fn hosts_balance_only_the_groups_that_they_share() {
 fn a_replica_is_no_target_while_its_state_is_corrupt() {
     let mut cluster = Cluster::after_restart(6, |builder| builder);
     for (is_corrupt, leaders) in [(true, 0), (false, 2)] {
-        (1..=6).for_each(|group| cluster.raft(3, group).set_state_corrupt(is_corrupt).unwrap());
+        (1..=6).for_each(|group| {
+            kontiki::unstable::set_state_corrupt(&cluster.raft(3, group), is_corrupt).unwrap()
+        });
         cluster.run(30_000);
         assert_eq!(cluster.status(3).leaders, leaders);
     }
@@ -117,7 +119,9 @@ fn a_graceful_stop_passes_no_group_to_a_corrupt_replica() {
         let mut cluster = Cluster::idle(6);
         cluster.run(30_000);
         assert_eq!(cluster.leader_counts([1, 2, 3]), [2; 3]);
-        (1..=6).for_each(|group| cluster.raft(corrupt, group).set_state_corrupt(true).unwrap());
+        (1..=6).for_each(|group| {
+            kontiki::unstable::set_state_corrupt(&cluster.raft(corrupt, group), true).unwrap()
+        });
         cluster.run(10_000);
         cluster.restart_gracefully(3);
         assert_eq!(cluster.status(corrupt).leaders, 2);
