@@ -116,11 +116,7 @@ async fn plan_bump(
              miss events, and fencing tokens can repeat."
         )?;
     } else {
-        writeln!(
-            stdout,
-            "The revision rises by {bump}, and all history is discarded. The feature level rises to 6, so\n\
-             a lower --feature-level-max must be removed."
-        )?;
+        writeln!(stdout, "The revision rises by {bump}, and all history is discarded.")?;
     }
     Ok(bump)
 }

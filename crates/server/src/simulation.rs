@@ -22,7 +22,7 @@ use crate::{
     ArchiveOptions, Restore, ServerConfig, ServerOptions,
     api::{access::Caller, deadline::Retry, routes},
     archive::{Archive, RestorePoint},
-    config::{features, settings::Settings},
+    config::settings::Settings,
     memory::clients::{Clients, Share},
     net::grpc::{self, Body, Call, ResponseReceiver},
     proto::StreamingRpc,
@@ -51,9 +51,6 @@ pub use crate::{
     state::machine::Reply,
 };
 pub use tonic::{Code, Status};
-
-/// The feature level from which writes are authorized when they are applied.
-pub const GUARDS_LEVEL: u64 = features::GUARDS;
 
 /// The memory for requests. It must not depend on the host, and must suffice for the simulated
 /// clients, because waiting for memory needs a tokio runtime.
@@ -108,9 +105,6 @@ impl Machine {
     ) -> io::Result<Self> {
         let Storage { node, genesis, disk, dir, store, was_quarantined } = storage;
         let registry = MemberRegistry::new(&[], &config.initial_cluster_token, &config.name, false);
-        if options.archive.is_some() {
-            registry.found_with_archive();
-        }
         registry.limit_level(options.feature_level_max.unwrap_or(u64::MAX));
         registry.recall(node, &genesis);
         registry.set_client_urls(config.advertise_client_urls.clone());
@@ -172,10 +166,6 @@ impl Machine {
     /// [`await_snapshot`](Self::await_snapshot).
     pub fn received_snapshot(fault: &Fault) -> Option<Index> {
         repair::received_snapshot(fault)
-    }
-
-    pub fn has_level(&self, level: u64) -> bool {
-        self.inner.registry.has_level(level)
     }
 
     pub fn is_removed(&self) -> bool {

@@ -338,8 +338,8 @@ pub(crate) struct ServeArgs {
     #[arg(help_heading = CLUSTER)]
     priority: u8,
 
-    /// Maximum cluster feature level; set it during an upgrade to keep rollback possible
-    #[arg(long, value_name = "LEVEL", value_parser = clap::value_parser!(u64).range(1..))]
+    /// Maximum cluster feature level, at least 6; set it during an upgrade to keep rollback possible
+    #[arg(long, value_name = "LEVEL")]
     #[arg(help_heading = CLUSTER)]
     feature_level_max: Option<u64>,
 

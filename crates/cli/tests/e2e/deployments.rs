@@ -112,7 +112,6 @@ fn founders_agree_on_ids_with_https_peer_urls() {
     };
     let ids = async |member: usize| {
         let client = client_of(&endpoint(member)).await;
-        // A lease needs the feature level that the founders agree on.
         until("a lease", async || client.clone().lease_grant(60, None).await.ok()).await;
         let listed = client.clone().member_list().await.unwrap();
         listed.members().iter().map(etcd_client::Member::id).collect::<Vec<_>>()

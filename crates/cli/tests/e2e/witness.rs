@@ -296,15 +296,6 @@ fn a_member_cannot_change_its_kind() {
 }
 
 #[test]
-fn a_witness_requires_its_feature_level() {
-    let _shared = shared();
-    run(Box::pin(async {
-        let servers = start_data_nodes(&["--feature-level-max=4"]).await;
-        assert_fails(&servers.endpoint(0), &add_command(&servers), "requires feature level 5");
-    }));
-}
-
-#[test]
 fn the_only_copy_is_protected_and_awaited() {
     let _shared = shared();
     run(Box::pin(async {

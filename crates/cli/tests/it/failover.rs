@@ -8,8 +8,7 @@ use std::{
 use etcd_client::{Client, ConnectOptions};
 
 use crate::{
-    raw::metric,
-    servers::{Servers, WAIT_LIMIT, assert_within, run, shared, until},
+    servers::{Servers, WAIT_LIMIT, assert_within, run, shared},
     writers::Writers,
 };
 
@@ -24,10 +23,6 @@ fn no_request_to_a_survivor_fails_or_is_applied_twice() {
         for _ in 0..if cfg!(feature = "slow-tests") { 20 } else { 4 } {
             let leader = servers.leader().await;
             for endpoint in [1, 2].map(|offset| servers.endpoint((leader + offset) % 3)) {
-                until("commands have request IDs", async || {
-                    (5 <= metric(&endpoint, "kontiki_feature_level")).then_some(())
-                })
-                .await;
                 let options = ConnectOptions::new().with_require_leader(true);
                 writers
                     .start(&Client::connect([endpoint], Some(options)).await.unwrap(), WAIT_LIMIT);

@@ -2,17 +2,16 @@
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
-use kontiki_store::{Outcome, Response};
 
 use crate::{
     api::access::{Admitted, Permit},
-    config::{features, options::Password},
+    config::options::Password,
     proto::{
         authpb::{Permission, Role, User, permission},
         etcdserverpb as pb,
     },
     state::{
-        auth::{AuthChange, AuthState, AuthTable, ROOT, Tokens, legacy_change, spans::span, text},
+        auth::{AuthChange, AuthState, AuthTable, ROOT, Tokens, spans::span, text},
         machine::{command, import},
         service::Service,
     },
@@ -36,7 +35,6 @@ pub(crate) async fn change_if(
     authorize: impl Fn(&AuthState) -> Result<(), Failure>,
     edit: impl Fn(&mut AuthTable) -> Result<(), Refusal>,
 ) -> Result<Option<pb::ResponseHeader>, Failure> {
-    service.wait_for_level(features::AUTH).await?;
     let timeout = service.settings.timing.request_timeout;
     let _turn = service
         .env
@@ -55,16 +53,10 @@ pub(crate) async fn change_if(
             table.revision += 1;
         }
         table.pin_password_revisions(&state.table);
-        let command = if state.has_records || service.registry.has_level(features::AUTH_RECORDS) {
-            command::auth_change(&AuthChange::new(&state, &table))
-        } else {
-            legacy_change(&state, &table).encode()
-        };
-        match service.try_propose(command).await? {
-            // Another change came first, and this member has applied it.
-            None => {}
-            Some(Outcome::Response(Response::Txn(txn))) if !txn.succeeded => {}
-            Some(_) => break,
+        let command = command::auth_change(&AuthChange::new(&state, &table));
+        // Without an outcome, another change came first, and this member has applied it.
+        if service.try_propose(command).await?.is_some() {
+            break;
         }
     }
     Ok(Some(service.header(service.store.revision())))

@@ -16,7 +16,7 @@ use crate::{
         access::{Admitted, Permit},
         raft_status,
     },
-    config::{self, features},
+    config,
     proto::{etcdserverpb as pb, kontikipb},
     state::{
         members::{self, Member},
@@ -43,20 +43,19 @@ pub(crate) async fn member_add(
     call: Admitted<pb::MemberAddRequest>,
 ) -> Result<pb::MemberAddResponse, Failure> {
     let pb::MemberAddRequest { peer_ur_ls, is_learner } = call.message;
-    let peer_urls = supported_urls(service, &peer_ur_ls).await?;
+    let peer_urls = checked_urls(&peer_ur_ls)?;
     let newcomer = service.registry.newcomer(peer_urls, service.env.unix_time());
     add(service, &call.permit, newcomer, is_learner).await
 }
 
-/// `kontikipb.Cluster.WitnessAdd`. It is a separate method because an older server would ignore a new
-/// field of `MemberAdd`, and add a data node.
+/// `kontikipb.Cluster.WitnessAdd`. It is a separate method because etcd would ignore a new field
+/// of `MemberAdd`, and add a data node.
 pub(crate) async fn witness_add(
     service: &Service,
     call: Admitted<kontikipb::WitnessAddRequest>,
 ) -> Result<pb::MemberAddResponse, Failure> {
     let kontikipb::WitnessAddRequest { name, peer_urls } = call.message;
-    let peer_urls = supported_urls(service, &peer_urls).await?;
-    service.wait_for_level(features::WITNESSES).await?;
+    let peer_urls = checked_urls(&peer_urls)?;
     let newcomer = service.registry.newcomer(peer_urls, service.env.unix_time());
     add(service, &call.permit, into_witness(newcomer, name)?, false).await
 }
@@ -110,7 +109,7 @@ pub(crate) async fn member_replace(
     let peer_urls = if peer_urls.is_empty() {
         service.registry.member(id).ok_or(Refusal::MemberNotFound)?.peer_urls
     } else {
-        supported_urls(service, &peer_urls).await?
+        checked_urls(&peer_urls)?
     };
     let newcomer = service.registry.newcomer(peer_urls, service.env.unix_time());
     let members = change(service, &call.permit, |members| {
@@ -170,7 +169,7 @@ pub(crate) async fn member_update(
     call: Admitted<pb::MemberUpdateRequest>,
 ) -> Result<pb::MemberUpdateResponse, Failure> {
     let pb::MemberUpdateRequest { id, peer_ur_ls } = call.message;
-    let peer_urls = supported_urls(service, &peer_ur_ls).await?;
+    let peer_urls = checked_urls(&peer_ur_ls)?;
     let members = change(service, &call.permit, |members| {
         let member = find_member(members, id)?;
         reject_used_urls(members, &peer_urls, Some(id))?;
@@ -223,18 +222,6 @@ async fn change(
 /// Commits the changes returned by `plan`, together with any missing member records. Returns the
 /// resulting members.
 pub(crate) async fn change_all(
-    service: &Service,
-    plan: impl Fn(&[Member]) -> Result<Vec<Change>, Failure>,
-) -> Result<Vec<Member>, Failure> {
-    if service.registry.is_founding() {
-        // The first records must include the initial feature level.
-        service.wait_for_founders().await?;
-        commit_plan(service, |members| Ok(service.registry.unpublished(members))).await?;
-    }
-    commit_plan(service, plan).await
-}
-
-async fn commit_plan(
     service: &Service,
     plan: impl Fn(&[Member]) -> Result<Vec<Change>, Failure>,
 ) -> Result<Vec<Member>, Failure> {
@@ -302,15 +289,6 @@ fn reject_extra_voter(members: &[Member], id: u64) -> Result<(), Failure> {
 fn find_member(members: &[Member], id: u64) -> Result<&Member, Failure> {
     let member = members.iter().find(|member| member.id == id);
     member.ok_or_else(|| Refusal::MemberNotFound.into())
-}
-
-/// Like [`checked_urls`], and checks that every member can connect to such a list.
-async fn supported_urls(service: &Service, urls: &[String]) -> Result<Vec<String>, Failure> {
-    let urls = checked_urls(urls)?;
-    if 1 < urls.len() {
-        service.wait_for_level(features::SEVERAL_PEER_URLS).await?;
-    }
-    Ok(urls)
 }
 
 /// Validates and canonicalizes peer URLs. As in etcd, all malformed lists get the same error.

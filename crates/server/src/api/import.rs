@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use crate::{
     api::access::{Admitted, Permit},
-    config::features,
     proto::kontikipb::{ImportAction, ImportRequest, ImportResponse},
     state::{
         auth::AuthChange,
@@ -20,11 +19,7 @@ pub(crate) async fn import(
     service: &Arc<Service>,
     call: Admitted<ImportRequest>,
 ) -> Result<ImportResponse, Failure> {
-    service.wait_for_level(features::IMPORT).await?;
     let (request, mut response) = (call.message, ImportResponse::default());
-    if !request.follows_deletion.is_empty() {
-        service.wait_for_level(features::IMPORT_AFTER_DELETION).await?;
-    }
     if request.action() == ImportAction::Begin {
         delete_legacy_auth(service, &call.permit).await?;
     }
@@ -58,7 +53,7 @@ pub(crate) async fn import(
         },
     }
     response.state = Some(service.restrictions.borrow().import);
-    response.accepts_follows_deletion = service.registry.has_level(features::IMPORT_AFTER_DELETION);
+    response.accepts_follows_deletion = true;
     response.header = Some(service.header(service.store.revision()));
     Ok(response)
 }

@@ -22,7 +22,6 @@ use crate::{
         streamed::{self, Outline, Recipient},
         to_wire,
     },
-    config::features,
     net::grpc::{self, Delivery, IntoFrame as _},
     proto::etcdserverpb::{self as pb, response_op},
     state::{
@@ -309,14 +308,11 @@ async fn replicate(
     kontiki_store::validate(&request, service.settings.limits.txn_ops_max)?;
     let audited = service.settings.audit_log.is_some().then(|| Box::new(request.clone()));
     let needs_space = request.needs_space();
-    let may_compress = Request::COMPRESSED_BYTES_MIN <= bytes
-        && service.settings.compresses_values
-        && service.registry.has_level(features::COMPRESSION);
+    let may_compress = Request::COMPRESSED_BYTES_MIN <= bytes && service.settings.compresses_values;
     let command = if may_compress && INLINE_COMPRESSION_BYTES < bytes {
-        Box::pin(service.run_blocking(move |service, _| Ok(encode(service, &request, true))))
-            .await?
+        Box::pin(service.run_blocking(move |_, _| Ok(encode(&request, true)))).await?
     } else {
-        encode(service, &request, may_compress)
+        encode(&request, may_compress)
     };
     // The quota counts compressed bytes.
     let counted = service.in_flight.count(bytes.min(command.len()));
@@ -340,14 +336,11 @@ async fn replicate(
     Ok(outcome)
 }
 
-/// Encodes a request in the latest form that all members support.
-fn encode(service: &Service, request: &Request, may_compress: bool) -> Vec<u8> {
+fn encode(request: &Request, may_compress: bool) -> Vec<u8> {
     if may_compress && let Some(command) = request.encode_compressed() {
         return command;
     }
-    let is_bounded =
-        matches!(request, Request::Txn(_)) && service.registry.has_level(features::BOUNDED_WRITES);
-    if is_bounded { request.encode_bounded() } else { request.encode() }
+    if matches!(request, Request::Txn(_)) { request.encode_bounded() } else { request.encode() }
 }
 
 #[cfg(test)]
@@ -364,7 +357,6 @@ mod tests {
         let server =
             Server::start_with(ServerConfig::on_free_ports(dir.path()), options).await.unwrap();
         assert!(server.ready().await);
-        server.service.wait_for_level(features::COMPRESSION).await.unwrap();
         let put =
             PutRequest { key: "k".into(), value: vec![1; 50_000].into(), ..Default::default() };
         let put = || Box::pin(write(&server.service, None, Request::Put(put.clone()), 50_000));

@@ -11,7 +11,6 @@ use tokio::sync::oneshot;
 
 use crate::{
     api::access::{self, Admitted, Caller, Permit},
-    config::features,
     memory::clients::{Charge, Purpose, Share},
     net::grpc::{self, Requests, ResponseSender},
     proto::etcdserverpb as pb,
@@ -50,7 +49,6 @@ const STALL_TTL_DIVISOR: u32 = 5;
 
 /// Replicates a lease command and returns the current revision.
 async fn change(service: &Service, permit: &Permit, command: LeaseCommand) -> Result<i64, Failure> {
-    service.wait_for_level(features::LEASES).await?;
     match permit.propose(service, &command.encode()).await? {
         Outcome::Lease(LeaseResponse::Done { revision }) => Ok(revision),
         other => unreachable!("unexpected response to a lease command: {other:?}"),
@@ -143,10 +141,7 @@ async fn charge_listing(share: &Share, bytes: usize) -> Result<Option<Charge>, R
 /// barrier.
 async fn confirm_deadline(service: &Service, id: i64) {
     service.leases.on_caught_up(Index(service.store.applied().0));
-    if service.leases.is_accurate(id)
-        || service.soft_state().role == Role::Leader
-        || !service.registry.has_level(features::DEADLINE_REPORTS)
-    {
+    if service.leases.is_accurate(id) || service.soft_state().role == Role::Leader {
         return;
     }
     let ask = async {

@@ -11,7 +11,6 @@ use kontiki_store::{HashKv, Store, StoreError};
 use crate::{
     api::{access::Admitted, kv, raft_status},
     archive::format::millis,
-    config::features,
     memory::clients::Share,
     proto::{
         API_VERSION,
@@ -214,10 +213,7 @@ pub(crate) async fn hash_kv(
     call: Admitted<pb::HashKvRequest>,
 ) -> Result<pb::HashKvResponse, Failure> {
     let revision = call.message.revision;
-    let hash = move |store: &Store, is_stable| {
-        if is_stable { store.hash_keys(revision) } else { store.hash_kv(revision) }
-    };
-    let found = run_hash(service, &call.share, hash).await?;
+    let found = run_hash(service, &call.share, move |store| store.hash_keys(revision)).await?;
     Ok(pb::HashKvResponse {
         header: Some(service.header(found.revision)),
         hash: found.hash,
@@ -231,25 +227,22 @@ pub(crate) async fn hash(
     service: &Arc<Service>,
     call: Admitted<pb::HashRequest>,
 ) -> Result<pb::HashResponse, Failure> {
-    let found = run_hash(service, &call.share, |store, _| store.hash_kv(0)).await?;
+    let found = run_hash(service, &call.share, |store| store.hash_kv(0)).await?;
     Ok(pb::HashResponse { header: Some(service.header(found.revision)), hash: found.hash })
 }
 
-/// Scans the store. `hash` receives whether the cluster has [`features::STABLE_HASHES`].
+/// Scans the store.
 async fn run_hash(
     service: &Arc<Service>,
     share: &Share,
-    hash: impl FnOnce(&Store, bool) -> Result<HashKv, StoreError> + Send + 'static,
+    hash: impl FnOnce(&Store) -> Result<HashKv, StoreError> + Send + 'static,
 ) -> Result<HashKv, Failure> {
     let slot = Arc::clone(&service.hash_slot).acquire_owned().await;
     service
         .run_on(Lane::Bulk, share.connection_id(), move |service, _| {
             let _slot = slot; // held even if the client cancels
-            let is_stable = service.registry.has_level(features::STABLE_HASHES);
-            let mut found = service.report_corruption(hash(&service.store, is_stable))?;
-            if is_stable {
-                found.hash ^= EMPTY_HASH;
-            }
+            let mut found = service.report_corruption(hash(&service.store))?;
+            found.hash ^= EMPTY_HASH;
             Ok(found)
         })
         .await
@@ -315,7 +308,6 @@ pub(crate) async fn alarm(
         }
         Ok(AlarmAction::Get) => alarms.retain(is_of_kind), // for all members, as in etcd
         Ok(AlarmAction::Activate) if kind != 0 && pb::AlarmType::try_from(kind).is_ok() => {
-            service.wait_for_level(features::MANUAL_ALARMS).await?;
             let alarm = pb::AlarmMember { member_id, alarm: kind };
             call.permit.propose(service, &restrictions::set_alarm(&alarm, true)).await?;
             tracing::warn!(alarm = alarms::text(&alarm), "a client raised an alarm");

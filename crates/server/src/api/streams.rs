@@ -61,7 +61,6 @@ mod tests {
     use super::*;
     use crate::{
         Server, ServerConfig,
-        config::features,
         net::grpc,
         proto::kontikipb::{ImportAction, ImportRequest},
         state::{auth::Guard, machine::command},
@@ -80,7 +79,6 @@ mod tests {
         let server = Server::start(config).await.unwrap();
         assert!(server.ready().await);
         let service = &server.service;
-        service.wait_for_level(features::IMPORT).await.unwrap();
         for _ in 0..2 {
             let ((responses, _client), handler) = (grpc::answers(), pin!(pending()));
             let mut watch = pin!(supervise(service, false, true, &responses, handler));

@@ -17,7 +17,7 @@ const MIB: usize = 1 << 20;
 const REQUEST_BYTES_MAX: usize = 32 * MIB;
 
 /// The maximum log entry size: the largest request plus overhead, regardless of the leader's
-/// settings. A 0.1.0 leader rejects entries over 8 MiB.
+/// settings.
 pub(crate) const ENTRY_BYTES_MAX: usize = REQUEST_BYTES_MAX + 2 * MIB;
 
 /// The limit of the Raft library.

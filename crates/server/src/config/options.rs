@@ -11,7 +11,7 @@ use crate::{AuditLog, CertificateReloader, Faults, MemberNames};
 #[non_exhaustive]
 pub struct ServerOptions {
     /// `--feature-level-max`: caps the cluster's feature level while this server is a member. This
-    /// allows a rollback to any release that supports that level.
+    /// allows a rollback to any release that supports that level. It must be at least 6.
     pub feature_level_max: Option<u64>,
     /// `--membership-change-delay`: for this long after the start, requests to add a member or to
     /// remove a voter fail with `unhealthy cluster`, unless the cluster has only one voter.

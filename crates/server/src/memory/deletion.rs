@@ -5,10 +5,6 @@
 //! lowers it by the growth since then, which it derives from replicated state alone.
 //!
 //! Replicas must reach the same result, so the formula must not change between releases.
-//!
-//! Below feature level 6, a deletion carries no limit, and only the member that receives it checks
-//! its size. An oversized lease expiry, or a deletion through an older or lagging member, then
-//! blocks every member that it does not fit, until its memory limit is raised.
 
 use kontiki_store::Store;
 

@@ -224,8 +224,7 @@ pub mod kontikipb {
         #[prost(bytes = "bytes", tag = "10")]
         pub root_hash: bytes::Bytes,
         /// `Write`: for each event, whether its revision has already deleted its key. If this is
-        /// empty, such events are skipped. Set it only after
-        /// [`ImportResponse::accepts_follows_deletion`].
+        /// empty, such events are skipped.
         #[prost(bool, repeated, tag = "11")]
         pub follows_deletion: Vec<bool>,
         /// `HashHistory`: the first revision to hash, unless it is compacted.
@@ -288,7 +287,7 @@ pub mod kontikipb {
         /// `Get`: the importer's bookkeeping.
         #[prost(bytes = "bytes", tag = "3")]
         pub notes: bytes::Bytes,
-        /// Whether all members support [`ImportRequest::follows_deletion`].
+        /// Always set. Otherwise the `import` of 0.1.5 omits [`ImportRequest::follows_deletion`].
         #[prost(bool, tag = "4")]
         pub accepts_follows_deletion: bool,
         /// `HashHistory`: the hash.

@@ -5,11 +5,7 @@
 
 use std::path::Path;
 
-use crate::{
-    Rebuild, ServerOptions, StartError,
-    config::{ConfigError, features},
-    storage::data_dir::Marker,
-};
+use crate::{Rebuild, ServerOptions, StartError, config::ConfigError, storage::data_dir::Marker};
 
 /// Rebuilds the cluster if the flag is new since the last start. Performs blocking I/O.
 pub(super) fn apply(
@@ -31,15 +27,6 @@ pub(super) fn apply(
         return Ok(());
     }
     if has_data {
-        // The rebuilt member could not start with this limit.
-        if options.feature_level_max.is_some_and(|level| level < features::REVISION_BUMP) {
-            let why = format!(
-                "raises the revision, which needs feature level {}; remove --feature-level-max, or \
-                 run `kontiki rebuild --bump-revision 0`",
-                features::REVISION_BUMP
-            );
-            return Err(ConfigError::new("force-new-cluster", why).into());
-        }
         // If the process ends before the marker is set, the next start repeats this, which only
         // raises the revision further.
         let report = Rebuild::new(data_dir.to_owned()).run();

@@ -26,7 +26,7 @@ use crate::{
         DEFAULT_BUMP,
         origin::{Kind, Origin},
     },
-    config::{features, host_and_port, raft_address},
+    config::{host_and_port, raft_address},
     state::{machine::command, members},
     storage::{
         data_dir::{Marker, log_dir, member_dir, store_dir},
@@ -54,8 +54,7 @@ pub struct Rebuild {
     /// Whether to continue if log entries were lost to corruption.
     pub accept_damage: bool,
     /// The amount to add to the revision, by default [`DEFAULT_BUMP`]. This prevents the reuse of
-    /// revisions that this member has not received. Unless it is 0, all history is compacted, and
-    /// the feature level rises to 6.
+    /// revisions that this member has not received. Unless it is 0, all history is compacted.
     pub bump_revision: i64,
 }
 
@@ -247,13 +246,7 @@ impl Rebuild {
             applied: stored.map(|(applied, _)| applied),
             log: LogOptions::default(),
         };
-        let context = |context: &Bytes| {
-            let context = members::of_cluster(context, cluster);
-            if self.bump_revision == 0 {
-                return context;
-            }
-            members::with_level(&context, features::REVISION_BUMP)
-        };
+        let context = |context: &Bytes| members::of_cluster(context, cluster);
         // As a command, the bump follows the unapplied entries, and reaches members that join later.
         let bump = (self.bump_revision != 0).then(|| command::bump(self.bump_revision).into());
         let report = force_single_member_with(&disk, &self.log_dir(), &request, &context, bump);

@@ -18,7 +18,7 @@ use kontiki_tls::Tls;
 use crate::{
     ServerOptions,
     archive::Archive,
-    config::{self, Checked, ServerConfig, settings::Settings},
+    config::{self, Checked, ServerConfig, features, settings::Settings},
     environment::System,
     error::StartError,
     net::{
@@ -68,6 +68,7 @@ impl Server {
     #[must_use]
     pub fn check_options(config: &ServerConfig, options: &ServerOptions) -> Vec<StartError> {
         let invalid = [
+            features::check_limit(options.feature_level_max).err(),
             config::http_addresses(&options.listen_client_http_urls).err(),
             config::metrics_addresses(&options.listen_metrics_urls).err(),
             Tokens::new(options).err(),
@@ -98,6 +99,7 @@ impl Server {
         disk: Arc<dyn Disk>,
         origin: StoreOrigin,
     ) -> Result<RunningServer, StartError> {
+        features::check_limit(options.feature_level_max)?;
         let (found, adoption) = with_settings(&config, &options, directory::open).await?;
         found.iter().try_for_each(|it| bootstrap::check_kind(&it.genesis, it.node, false))?;
         let has_data = found.is_some();
@@ -191,9 +193,6 @@ async fn identify(
 ) -> Result<MemberRegistry, StartError> {
     let mut registry =
         MemberRegistry::from_config(config, checked).with_log_names(options.member_names.clone());
-    if options.archive.is_some() {
-        registry.found_with_archive();
-    }
     registry.limit_level(options.feature_level_max.unwrap_or(u64::MAX));
     let has_data = found.is_some();
     let has_https_ids = with_settings(config, options, move |config, options| {

@@ -8,7 +8,7 @@ use kontiki_store::{Outcome, ReadBounds, Store, StoreError};
 use tokio::sync::{Semaphore, watch};
 
 use crate::{
-    config::{features, settings::Settings},
+    config::settings::Settings,
     environment::{Env, Replication},
     memory::{
         MemoryBudget,
@@ -38,13 +38,10 @@ use crate::{
         readiness::Readiness,
         wakeups::Wakeups,
     },
-    status::{self, Failure, Refusal},
+    status::{Failure, Refusal},
     storage::reserve::{InFlightBytes, Reserve},
     telemetry::{Telemetry, trace},
 };
-
-/// How often a request that waits for a feature level checks it.
-const LEVEL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The threshold for a slow read barrier. It matches etcd's read index retry interval.
 const SLOW_READ: Duration = Duration::from_millis(500);
@@ -229,43 +226,11 @@ impl Service {
         guards: &[Guard],
         command: &[u8],
     ) -> Result<Option<Outcome>, Failure> {
-        let command = if self.registry.has_level(features::GUARDS) {
-            command::guarded(guards, command)
-        } else {
-            Box::pin(self.wait_for_known_level()).await?;
-            // Older members cannot check guards at apply, so check them on current state here.
-            self.read_barrier().await?;
-            let auth = self.auth.state();
-            if !guards.iter().all(|guard| auth.allows(&self.store, guard)) {
-                return Ok(None);
-            }
-            // The barrier may have revealed a higher level.
-            if self.registry.has_level(features::GUARDS) {
-                command::guarded(guards, command)
-            } else {
-                command.to_vec()
-            }
-        };
-        self.try_propose(command).await
-    }
-
-    /// An unknown feature level reads as 1, which must not cause a write to omit its guards.
-    async fn wait_for_known_level(&self) -> Result<(), Failure> {
-        let deadline = self.env.now() + self.settings.timing.request_timeout;
-        while !self.registry.is_level_known() {
-            if deadline <= self.env.now() {
-                return Err(status::joining().into());
-            }
-            self.env.sleep(LEVEL_INTERVAL).await;
-        }
-        Ok(())
+        self.try_propose(command::guarded(guards, command)).await
     }
 
     /// Replicates a command. Returns `None` if it was [stale](Reply::Stale).
     pub(crate) async fn try_propose(&self, command: Vec<u8>) -> Result<Option<Outcome>, Failure> {
-        if self.may_exceed_memory_without_limit() {
-            Box::pin(self.check_deletion(&command)).await?;
-        }
         let meters = &self.telemetry.meters;
         let pending = meters.proposal();
         let proposal = self.propose_in_turn(self.make_unique(command));
@@ -289,22 +254,6 @@ impl Service {
             return deadline::exceeded().into();
         }
         error.into()
-    }
-
-    /// Fails unless the cluster is at a feature level. Waits briefly, because members that have just
-    /// started need a moment to announce their levels.
-    pub(crate) async fn wait_for_level(&self, level: u64) -> Result<(), Failure> {
-        if self.registry.has_level(level) {
-            return Ok(());
-        }
-        self.wait_for_founders().await?;
-        let deadline = self.env.now() + 2 * self.settings.timing.election_timeout;
-        loop {
-            match self.registry.require(level) {
-                Err(_) if self.env.now() < deadline => self.env.sleep(LEVEL_INTERVAL).await,
-                result => return result,
-            }
-        }
     }
 
     /// Returns whether the log's disk hangs. Requests may still succeed, because this member applies

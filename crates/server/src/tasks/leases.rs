@@ -7,7 +7,6 @@ use kontiki_store::{LeaseCommand, LeaseExpiry, LeaseResponse, Outcome};
 
 use crate::{
     api::access::audit,
-    config::features,
     state::{
         leases::renewals::{Renewal, RenewalResult},
         machine::command,
@@ -25,11 +24,9 @@ pub(super) async fn track_availability(service: Arc<Service>) {
     loop {
         if let Ok(status) = service.raft.status().await {
             service.renewals.set_impaired(is_impaired(&status));
-            // Below this level there are no ticks, but a restored cluster can have leases.
-            let can_tick = service.registry.has_level(features::LEASES);
-            service.leases.sample(&status, can_tick || !service.registry.is_level_known());
-            if can_tick && status.soft_state.role == Role::Leader && service.leases.needs_tick() {
-                // An empty renewal, which every version with leases can apply.
+            service.leases.sample(&status);
+            if status.soft_state.role == Role::Leader && service.leases.needs_tick() {
+                // A tick is an empty renewal.
                 let (raft, tick) =
                     (Arc::clone(&service.raft), LeaseCommand::Renew { ids: Vec::new() }.encode());
                 service.env.spawn(Box::pin(async move { drop(raft.propose(tick.into()).await) }));
@@ -171,15 +168,6 @@ async fn propose_renewals(
     batch: &[Renewal],
 ) -> Result<Option<Outcome>, Failure> {
     let ids: Vec<i64> = batch.iter().map(|renewal| renewal.id).collect();
-    if !service.registry.has_level(features::LEASES) {
-        // Report a lease as missing only on current state: its client would give it up.
-        service.read_barrier().await?;
-        if !service.auth.is_enabled() && ids.iter().all(|id| service.store.lease(*id).is_none()) {
-            let (revision, ttls) = (service.store.revision(), vec![None; ids.len()]);
-            return Ok(Some(Outcome::Lease(LeaseResponse::Renewed { revision, ttls })));
-        }
-        service.wait_for_level(features::LEASES).await?;
-    }
     let guards: BTreeSet<_> = batch.iter().map(|renewal| &renewal.guard).collect();
     let guards: Vec<_> = guards.into_iter().cloned().collect();
     service.propose_guarded(&guards, &LeaseCommand::Renew { ids }.encode()).await

@@ -38,6 +38,7 @@ pub(super) async fn publish(
     mut published: Option<(PathBuf, PublishedIdentity)>,
 ) {
     service.readiness.wait_until_ready().await;
+    wait_for_reports(&service).await;
     let mut reporter = LevelReporter::default();
     loop {
         match cluster::publish(&service).await {
@@ -64,14 +65,24 @@ pub(super) async fn publish(
     }
 }
 
+/// Gives the running members time to report their levels, before silent ones are assumed to support
+/// the lowest level. No request waits for this.
+async fn wait_for_reports(service: &Service) {
+    let reported = async {
+        while service.registry.awaits_reports() {
+            service.signals.unpublished.notified().await;
+        }
+    };
+    service.env.timeout(service.settings.timing.election_timeout, reported).await;
+}
+
 /// Persists this server's peer address once the cluster has recorded it. Later starts then publish
 /// the address only if it has changed.
 async fn remember_address(service: &Service, published: &mut Option<(PathBuf, PublishedIdentity)>) {
     if let Some(urls) = service.registry.settle() {
         tracing::warn!(
             urls = urls.join(","),
-            "cannot announce the new peer URLs: another member already uses one of them, or the \
-             feature level is too low for more than one",
+            "cannot announce the new peer URLs: another member already uses one of them",
         );
         return;
     }

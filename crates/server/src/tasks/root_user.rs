@@ -1,8 +1,8 @@
 //! Enables authentication in a new cluster before this member serves its first request.
 
 use crate::{
-    api::{auth, cluster},
-    config::{features, options::Password},
+    api::auth,
+    config::options::Password,
     proto::authpb::{Role, User},
     state::{
         auth::{AuthTable, ROOT},
@@ -17,10 +17,6 @@ pub(super) async fn create(service: &Service, password: &Password) -> Result<(),
     let is_unused =
         |table: &AuthTable| *table == AuthTable::default() && service.store.revision() == 1;
     if is_unused(&service.auth.state().table) {
-        // The task that records the feature level starts only once the member is ready.
-        service.wait_for_founders().await?;
-        cluster::publish(service).await?;
-        service.wait_for_level(features::AUTH).await?;
         let password = auth::hash(service, password.expose().to_owned(), "").await?;
         let root = User { name: ROOT.into(), password, roles: vec![ROOT.into()], options: None };
         let secret = auth::new_secret(service);

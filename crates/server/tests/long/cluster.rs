@@ -83,16 +83,12 @@ fn an_unmodified_etcd_client_works() {
     run(story(3));
 }
 
-/// A server that is limited to the previous version's feature level keeps the cluster there.
-/// `ENABLE` holds that level after the limit is lifted.
 #[test]
-fn an_enabled_downgrade_pins_the_feature_level() {
+fn an_enabled_downgrade_lasts_until_it_is_cancelled() {
     run(async {
         let cluster = Cluster::configured(1, |_| {});
-        let start = async |level_max| {
-            let mut options = ServerOptions::default();
-            options.feature_level_max = level_max;
-            let server = Server::start_with(cluster.config(0), options).await.unwrap();
+        let start = async || {
+            let server = Server::start(cluster.config(0)).await.unwrap();
             assert!(server.ready().await);
             let client =
                 crate::harness::client::Client::connect(server.client_addresses()[0]).await;
@@ -109,7 +105,7 @@ fn an_enabled_downgrade_pins_the_feature_level() {
         let refused = |why: &str| Err(why.to_owned());
         use DowngradeAction::{Cancel, Enable, Validate};
 
-        let (server, mut client) = start(Some(1)).await;
+        let (server, mut client) = start().await;
         let wrong = ask(&mut client, Validate, "3.4").await;
         assert_eq!(wrong, refused("invalid downgrade target version"));
         assert_eq!(ask(&mut client, Cancel, "").await, refused("no inflight downgrade job"));
@@ -119,23 +115,12 @@ fn an_enabled_downgrade_pins_the_feature_level() {
         assert_eq!(again, refused("cluster has a downgrade job in progress"));
         server.shutdown().await.unwrap();
 
-        let (server, mut client) = start(None).await;
+        let (server, mut client) = start().await;
         let status: pb::StatusResponse =
             client.ask("Maintenance/Status", pb::StatusRequest {}).await.unwrap();
         let info = status.downgrade_info.unwrap();
         assert_eq!((info.enabled, info.target_version.as_str()), (true, "3.5.0"));
-        let grant = pb::LeaseGrantRequest { ttl: 60, id: 7 };
-        let lease: Result<pb::LeaseGrantResponse, _> = client.ask("Lease/LeaseGrant", grant).await;
-        let (_, why) = lease.unwrap_err();
-        assert!(why.contains("stays at level 1"), "{why}");
         ask(&mut client, Cancel, "").await.unwrap();
-        eventually("the level rises", async || {
-            let grant = pb::LeaseGrantRequest { ttl: 60, id: 0 };
-            let lease: Result<pb::LeaseGrantResponse, _> =
-                client.ask("Lease/LeaseGrant", grant).await;
-            lease.ok()
-        })
-        .await;
         // The previous release supports the same levels as this version.
         assert_eq!(ask(&mut client, Validate, "3.5").await, Ok("3.6".to_owned()));
         server.shutdown().await.unwrap();

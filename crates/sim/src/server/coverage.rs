@@ -34,7 +34,6 @@ events! {
     Import "imports completed",
     RestrictedWrite "writes rejected during an import",
     RestrictedRead "reads rejected during an import",
-    Upgrade "members upgraded",
     DiskRecovery "full disks recovered",
     UnequalDisks "unequal disks recovered by a bare quorum",
     MemoryRecovery "blocked members resumed",

@@ -80,26 +80,18 @@ pub fn draw(seed: u64, kinds: &[Kind]) -> Scenario {
     let mut scenario = swarm::draw_for_application(seed, kinds);
     let mut rng = Draws::new(Dice::new(seed), Stream::Scenario, RNG_KEY);
     adapt_setup(&mut scenario.setup, &mut rng);
+    scenario.setup.has_versions = false; // there is only one feature level
     scenario.trial = Trial::Server;
     scenario.clients = rng.within(2..=3);
     scenario.rest = rng.below(3);
     // Most client operations take several round trips, so they need calmer runs than Raft does.
     let (wanted, count) = (rng.log_uniform(2..=128), scenario.steps.len() as u64);
-    let is_supported = |what| !matches!(what, What::Demote | What::Downgrade);
+    let is_supported = |what| !matches!(what, What::Demote | What::Upgrade | What::Downgrade);
     scenario.steps.retain(|step| is_supported(step.what) && rng.below(count) < wanted);
     scenario.end = scenario.end.max(Duration::from_secs(12));
     let span = u64::try_from(scenario.end.as_millis()).unwrap_or(u64::MAX);
     for _ in 0..rng.within(1..=4) {
         add_episode(&mut scenario, rng.millis(0..=span), &mut rng);
-    }
-    if scenario.setup.has_versions {
-        for node in 1..=scenario.setup.nodes {
-            scenario.steps.push(Step {
-                at: rng.millis(0..=span),
-                what: What::Upgrade,
-                args: [node, 0],
-            });
-        }
     }
     let warm_up = Duration::from_secs(if rng.percent(80) { 5 } else { 0 });
     scenario.steps.iter_mut().for_each(|step| step.at += warm_up);
@@ -167,8 +159,6 @@ fn prepare_drills(scenario: &mut Scenario, trial: Trial, rng: &mut Draws) {
         return;
     }
     setup.nodes = *rng.pick(&[2, 2, 2, 4]);
-    setup.has_versions = false; // a witness requires the current feature level
-    scenario.steps.retain(|step| step.what != What::Upgrade);
     scenario.steps.iter_mut().for_each(|step| step.at += WITNESS_TIME);
     scenario.end += WITNESS_TIME;
 }
@@ -191,12 +181,9 @@ fn make_scarce(scenario: &mut Scenario, keeps_changes: bool, rng: &mut Draws) {
 fn limit_memory(scenario: &mut Scenario) {
     scenario.trial = Trial::ServerMemory;
     scenario.rest = 0;
-    scenario
-        .steps
-        .retain(|step| !is_change(step.what) && !is_loss(step.what) && step.what != What::Upgrade);
+    scenario.steps.retain(|step| !is_change(step.what) && !is_loss(step.what));
     let setup = &mut scenario.setup;
     setup.nodes = memory::MEMBERS;
-    setup.has_versions = false; // deletions carry no limit below the current feature level
     setup.store.value_cache_bytes = 1 << 20;
     widen_network(setup);
 }

@@ -6,7 +6,7 @@ use kontiki::{Bytes, Disk, EntryId, Membership, NodeId};
 use kontiki_raft::{Entry, Payload};
 use kontiki_server::{
     Password, Restore, ServerConfig, ServerOptions,
-    simulation::{self, GUARDS_LEVEL, Machine, Storage},
+    simulation::{self, Machine, Storage},
 };
 use kontiki_store::{Store, StoreOptions};
 
@@ -46,12 +46,11 @@ pub(super) fn config(setup: &Setup, id: NodeId, dir: &Path) -> ServerConfig {
     }
 }
 
-pub(super) fn options(parameters: Parameters, is_outdated: bool) -> ServerOptions {
+pub(super) fn options(parameters: Parameters) -> ServerOptions {
     let mut options = ServerOptions::default();
     options.bcrypt_cost = Some(4);
     options.root_password = parameters.root_password.and_then(|text| Password::new(text).ok());
     options.auth_token_ttl = Some(parameters.token_ttl);
-    options.feature_level_max = is_outdated.then_some(GUARDS_LEVEL - 1);
     options.watch_progress_notify_interval = Some(Duration::from_secs(2));
     options.quota_bytes = parameters.scarcity.and_then(|it| it.quota_bytes);
     options
@@ -115,7 +114,7 @@ fn try_found(
     };
     let env =
         Scheduler::new(Arc::default(), Draws::new(world.dice, Stream::Task, 1), 0, parameters);
-    let machine = Machine::open(Arc::new(env), &config, &options(parameters, false), storage)?;
+    let machine = Machine::open(Arc::new(env), &config, &options(parameters), storage)?;
     let mut model = Model::new(machine, reference, genesis, world.setup.clock_drift)?;
     if let Some(backup) = &backup {
         model.on_restored(&backup.states)?;

@@ -14,7 +14,7 @@ use kontiki::{
     Applied, Bytes, EntryId, Health, Index, NodeId, NodeIdentity, ProposeError, ReadError,
     Rejection, Status, Timestamp, unstable,
 };
-use kontiki_server::simulation::{GUARDS_LEVEL, Handlers, Machine};
+use kontiki_server::simulation::{Handlers, Machine};
 
 use super::{
     check::{Intent, Model, RpcRecord},
@@ -132,8 +132,7 @@ impl Member {
         let current = process.node.status().soft_state;
         self.raft.soft_state.send_if_modified(|state| mem::replace(state, current) != current);
         let machine = &self.server.machine;
-        if self.responsive_since.is_none() && machine.is_ready() && machine.has_level(GUARDS_LEVEL)
-        {
+        if self.responsive_since.is_none() && machine.is_ready() {
             self.responsive_since = Some(world.now());
         }
         !world.has_failed(self.id) && !machine.is_removed()

@@ -55,8 +55,6 @@ pub(super) struct Simulation {
     client_count: Cell<u64>,
     /// The times for which a wakeup is in the world's event queue.
     wakeups: RefCell<BTreeSet<u64>>,
-    /// Members that still run with the previous feature level.
-    outdated: RefCell<BTreeSet<NodeId>>,
     /// Each node's count of store rollbacks at its last start.
     rollbacks: RefCell<BTreeMap<NodeId, u64>>,
     /// Members that must restart with an empty store to make space for a snapshot.
@@ -98,7 +96,6 @@ impl Simulation {
             time,
             client_count: Cell::new(0),
             wakeups: RefCell::default(),
-            outdated: RefCell::new(world.node_ids().filter(|_| world.setup.has_versions).collect()),
             rollbacks: RefCell::default(),
             outgrown: RefCell::default(),
             resuming: RefCell::default(),
@@ -295,7 +292,7 @@ impl Application for Simulation {
                 .with_wall_clock(self.cluster.wall_clock_error(id));
         let mut config = founding::config(&world.setup, id, self.scratch.path());
         config.cache_bytes = Some(world.setup.store.value_cache_bytes);
-        let mut options = founding::options(parameters, self.outdated.borrow().contains(&id));
+        let mut options = founding::options(parameters);
         options.requires_two_copies = world.requires_two_copies;
         options.memory_limit_bytes = parameters.memory.map(|limits| limits.of(id));
         options.archive = self.cluster.bucket.as_ref().map(|it| it.options.clone());
@@ -383,11 +380,7 @@ impl Application for Simulation {
         true
     }
 
-    fn upgrade(&self, id: NodeId) -> bool {
-        let was_outdated = self.outdated.borrow_mut().remove(&id);
-        if was_outdated {
-            self.cluster.model.borrow_mut().coverage.count(Covered::Upgrade);
-        }
-        was_outdated
+    fn upgrade(&self, _: NodeId) -> bool {
+        false
     }
 }

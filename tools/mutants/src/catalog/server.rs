@@ -92,15 +92,6 @@ pub(super) const MUTANTS: &[Mutant] = &[
         )],
     },
     Mutant {
-        name: "keep a new cluster at feature level 1 until all founders report (regression)",
-        krate: "server",
-        patches: &[(
-            "founding_level",
-            "voters().count() < 2 * reported",
-            "voters().count() == reported",
-        )],
-    },
-    Mutant {
         name: "let a waiter's cleanup delete the key unconditionally (regression)",
         krate: "server",
         patches: &[(
@@ -140,7 +131,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "count outages against leases on a member that gets no entries (regression)",
         krate: "server",
         patches: &[
-            ("LeaseClock::sample", "expects_ticks && is_silent", "false"),
+            ("LeaseClock::sample", "|| is_silent", "|| (is_silent && false)"),
             // This rule covers the same outage, unless read barriers still succeed.
             ("LeaseClock::sample", "&& !is_lagging", ""),
         ],

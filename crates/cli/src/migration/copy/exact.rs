@@ -49,8 +49,6 @@ pub(crate) struct Importer {
     /// The ID of the source cluster.
     source: u64,
     version: Cell<u64>,
-    /// Whether the destination has reported that it supports `follows_deletion`.
-    accepts_follows_deletion: Cell<bool>,
 }
 
 impl Importer {
@@ -60,8 +58,7 @@ impl Importer {
         (id, source): (i64, u64),
         state: ImportState,
     ) -> Self {
-        let (version, accepts_follows_deletion) = (Cell::new(state.version), Cell::new(false));
-        Self { to, leases, id, source, version, accepts_follows_deletion }
+        Self { to, leases, id, source, version: Cell::new(state.version) }
     }
 
     /// Starts or takes over the import. With `reset`, discards what has been imported. Returns the
@@ -82,14 +79,8 @@ impl Importer {
     pub(super) async fn write(
         &self,
         events: Vec<KeyValue>,
-        mut follows_deletion: &[bool],
+        follows_deletion: &[bool],
     ) -> Result<(), Failure> {
-        if !self.accepts_follows_deletion.get() {
-            match events.iter().zip(follows_deletion).find(|(_, follows)| **follows) {
-                Some((event, _)) => self.require_follows_deletion(event).await?,
-                None => follows_deletion = &[],
-            }
-        }
         let leases = || events.iter().map(|event| event.lease);
         self.leases.ensure(leases()).await?;
         self.leases.compare_ttls(leases().collect()).await?;
@@ -120,7 +111,11 @@ impl Importer {
             let mut write = request(ImportAction::Write);
             write.events = batch.to_vec();
             let flags = follows_deletion.iter().skip(events.len() - rest.len());
-            write.follows_deletion = flags.take(batch.len()).copied().collect();
+            let flags: Vec<bool> = flags.take(batch.len()).copied().collect();
+            // An empty list is equivalent to one without a set flag, and takes no space in the log.
+            if flags.contains(&true) {
+                write.follows_deletion = flags;
+            }
             match self.step(write).await {
                 Ok(_) => rest = after,
                 // A lease without keys can expire while this process is suspended.
@@ -136,21 +131,6 @@ impl Importer {
             }
         }
         Ok(())
-    }
-
-    /// Fails if the destination would skip `event`, which follows a deletion of its key.
-    async fn require_follows_deletion(&self, event: &KeyValue) -> Result<(), Failure> {
-        // The feature level may have risen since the last response.
-        let response = send(&self.to, &request(ImportAction::Get)).await;
-        if response.map_err(|status| self.to.failure(&status))?.accepts_follows_deletion {
-            return Ok(());
-        }
-        Err(Failure::new(format!(
-            "cannot import revision {}: it deletes and then puts the key {}, which requires \
-             feature level 5 at the destination; upgrade all of its members and rerun the import",
-            event.mod_revision,
-            event.key.escape_ascii()
-        )))
     }
 
     /// Raises the destination's revision to one that may have no events. With `compact`, also
@@ -217,9 +197,6 @@ impl Importer {
             response => response?,
         };
         self.version.set(step.version + 1);
-        if response.accepts_follows_deletion {
-            self.accepts_follows_deletion.set(true);
-        }
         Ok(response)
     }
 }

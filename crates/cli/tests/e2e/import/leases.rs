@@ -3,7 +3,7 @@
 use etcd_client::{Client, LeaseGrantOptions, PutOptions};
 use rustix::process::Signal;
 
-use super::{Running, Server};
+use super::{Revisions, Running, Server};
 use crate::servers::{directory, run, shared, signal};
 
 async fn grant(client: &mut Client, id: i64, ttl: i64, key: Option<&str>) {
@@ -27,17 +27,18 @@ async fn leases(server: &Server) -> Vec<(i64, i64)> {
     found
 }
 
-fn leases_follow_the_source(flags: &'static [&'static str], is_killed: bool) {
+fn leases_follow_the_source(revisions: Revisions, is_killed: bool) {
     let _shared = shared();
     run(async {
         let dir = directory();
         let from = Server::start(dir.path().join("from"), &[]).await;
-        let to = Server::start(dir.path().join("to"), flags).await;
+        let to = Server::start(dir.path().join("to"), &[]).await;
+        let flags = revisions.prepare(&to);
         let mut client = from.client().await;
         for (id, key) in [(1, Some("a")), (2, None), (3, Some("c")), (4, None)] {
             grant(&mut client, id, 600, key).await;
         }
-        let mut import = Running::import(&from, &to, &[]);
+        let mut import = Running::import(&from, &to, flags);
         import.until_following().await;
         signal(&import.child, if is_killed { Signal::KILL } else { Signal::STOP });
         let first = revision(&mut client).await + 1;
@@ -56,7 +57,7 @@ fn leases_follow_the_source(flags: &'static [&'static str], is_killed: bool) {
         let output = import.change_over().await;
         assert_eq!(leases(&to).await, [(1, 300), (2, 900)], "{output}");
         assert_eq!(to.content(), from.content());
-        if flags.is_empty() {
+        if revisions == Revisions::Preserved {
             assert_eq!(
                 super::history(&to, first, last).await,
                 super::history(&from, first, last).await
@@ -67,15 +68,15 @@ fn leases_follow_the_source(flags: &'static [&'static str], is_killed: bool) {
 
 #[test]
 fn a_lease_that_is_granted_again_gets_its_new_ttl() {
-    leases_follow_the_source(&[], false);
+    leases_follow_the_source(Revisions::Preserved, false);
 }
 
 #[test]
 fn a_resumed_import_replicates_the_lease_changes_that_it_missed() {
-    leases_follow_the_source(&[], true);
+    leases_follow_the_source(Revisions::Preserved, true);
 }
 
 #[test]
 fn an_import_with_new_revisions_replicates_lease_changes() {
-    leases_follow_the_source(&["--feature-level-max=3"], true);
+    leases_follow_the_source(Revisions::New, true);
 }

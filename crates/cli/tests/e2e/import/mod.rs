@@ -109,6 +109,25 @@ impl Server {
     }
 }
 
+/// The revisions that imported keys get.
+#[derive(Clone, Copy, PartialEq)]
+enum Revisions {
+    Preserved,
+    New,
+}
+
+impl Revisions {
+    /// Prepares the destination, and returns the flags for the first import.
+    fn prepare(self, to: &Server) -> &'static [&'static str] {
+        if self == Self::Preserved {
+            return &[];
+        }
+        // Only an empty destination can preserve revisions.
+        to.says("put mine 1");
+        &["--overwrite"]
+    }
+}
+
 /// A running copy command and its output.
 struct Running {
     child: Process,
@@ -231,30 +250,27 @@ fn a_live_cluster_is_imported_and_kept_in_sync() {
 
 #[test]
 fn an_import_resumes_after_a_kill_and_after_a_compaction() {
-    // At level 3, the destination cannot preserve revisions.
-    resumes_and_survives_compaction(
-        &["--feature-level-max=3"],
-        "1 of 2999 keys were copied, 1 deleted",
-    );
+    resumes_and_survives_compaction(Revisions::New, "1 of 2999 keys were copied, 1 deleted");
 }
 
 #[test]
 fn an_import_with_revisions_resumes_and_survives_compaction() {
-    resumes_and_survives_compaction(&[], "Resuming the import at revision");
+    resumes_and_survives_compaction(Revisions::Preserved, "Resuming the import at revision");
 }
 
-fn resumes_and_survives_compaction(flags: &'static [&'static str], resumed: &str) {
+fn resumes_and_survives_compaction(revisions: Revisions, resumed: &str) {
     let _shared = shared();
     run(async {
         let dir = directory();
         let mut from = Server::start(dir.path().join("from"), &[]).await;
-        let to = Server::start(dir.path().join("to"), flags).await;
+        let to = Server::start(dir.path().join("to"), &[]).await;
+        let flags = revisions.prepare(&to);
         for line in ["user add gone:g", "role add gone"] {
             from.says(line);
         }
         to.says("user add local:l");
         fill(&mut from.client().await, "k/", 3000).await;
-        let mut import = Running::import(&from, &to, &[]);
+        let mut import = Running::import(&from, &to, flags);
         import.until_following().await;
         let second = to.says(&format!("import --once --from {}", from.endpoint()));
         assert!(second.contains("another import into the destination is in progress"), "{second}");
@@ -300,7 +316,8 @@ fn resumes_and_survives_compaction(flags: &'static [&'static str], resumed: &str
         let told = import.change_over().await;
         assert!(told.starts_with("The clusters match: 2999 keys"), "{told}");
         assert_eq!(from.content(), to.content());
-        assert_eq!(from.content_with_revisions() == to.content_with_revisions(), flags.is_empty());
+        let are_equal = from.content_with_revisions() == to.content_with_revisions();
+        assert_eq!(are_equal, revisions == Revisions::Preserved);
         assert_eq!([to.says("user list"), to.says("role list")], ["local\n", ""]);
     });
 }
@@ -572,23 +589,6 @@ fn a_put_after_a_deletion_in_the_same_revision_is_imported() {
         let last = client.put("config", "5", None).await.unwrap().header().unwrap().revision();
         import.change_over().await;
         assert_eq!(history(&to, first, last).await, history(&from, first, last).await);
-    });
-}
-
-#[test]
-fn a_destination_that_would_drop_a_put_fails_the_import() {
-    let _shared = shared();
-    run(async {
-        let dir = directory();
-        let from = Server::start(dir.path().join("from"), &[]).await;
-        let to = Server::start(dir.path().join("to"), &["--feature-level-max=4"]).await;
-        let mut client = from.client().await;
-        client.put("config", "1", None).await.unwrap();
-        let mut import = Running::import(&from, &to, &["--require-revisions"]);
-        import.until_following().await;
-        replace_all(&mut client, "2", false).await;
-        assert!(!end_of(&mut import.child, "the end of the import").await.success());
-        assert!(import.read("err").contains("requires feature level 5"), "{}", import.read("err"));
     });
 }
 

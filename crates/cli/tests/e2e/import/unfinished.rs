@@ -176,22 +176,3 @@ fn a_history_that_differs_from_the_source_is_not_accepted() {
         assert_eq!(history(&to, last, last).await, history(&from, last, last).await);
     });
 }
-
-#[test]
-fn users_from_feature_level_3_do_not_count_as_keys() {
-    let _shared = shared();
-    run(async {
-        let dir = directory();
-        let from = Server::start(dir.path().join("from"), &[]).await;
-        let mut to = Server::start(dir.path().join("to"), &["--feature-level-max=3"]).await;
-        assert_eq!(to.says("user add local:l"), "User local created\n");
-        to.flags = &[];
-        to.restart().await;
-        from.says("put a 1");
-        let output =
-            to.says(&format!("import --once --require-revisions --from {}", from.endpoint()));
-        assert!(output.contains("All revisions were preserved"), "{output}");
-        to.restart().await;
-        assert_eq!(to.says("user list"), "local\n");
-    });
-}

@@ -180,22 +180,6 @@ impl Operator {
         ids
     }
 
-    /// Waits until Kontiki, which stands in for etcd, has reached feature level 4.
-    ///
-    /// A restored cluster stays at level 3 until its last member has started. The first login creates
-    /// the token signing key, which at that level advances the revision. etcd has no such phase.
-    fn wait_for_stand_in(&mut self) {
-        for host in MEMBERS {
-            poll(&format!("feature level 4 on n{host}"), || {
-                let metrics =
-                    self.hosts.shell(host, &format!("curl -fsS http://10.0.0.{host}:2381/metrics"));
-                let level =
-                    metrics.stdout.lines().find_map(|it| it.strip_prefix("kontiki_feature_level "));
-                level.is_some_and(|level| 4 <= level.parse::<u64>().unwrap())
-            });
-        }
-    }
-
     fn upgrade(&mut self) {
         let before = MEMBERS.map(|host| self.hosts.pid(host));
         self.follow(UPGRADES, "Rolling upgrade", ALL_STEPS);
@@ -341,9 +325,7 @@ fn the_documented_rollback_to_etcd_is_exact() {
     let before = state(&mut operator);
 
     operator.follow(MIGRATION, "Roll back to etcd", 0..=3);
-    if real_etcd_dir().is_none() {
-        operator.wait_for_stand_in();
-    }
+    if real_etcd_dir().is_none() {}
     let output = operator.follow(MIGRATION, "Roll back to etcd", 4..=u32::MAX);
     assert!(output.contains("\"Count\" : 2"), "{output}");
     assert_eq!(state(&mut operator), before);

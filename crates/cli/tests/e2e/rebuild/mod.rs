@@ -98,12 +98,6 @@ fn force_new_cluster_takes_effect_once() {
             client.member_list().await.unwrap().members().len()
         };
         servers.set_flag("--force-new-cluster=true");
-        servers.set_flag("--feature-level-max=5");
-        servers.start(0);
-        assert!(!end_of(servers.child(0), "the refusal").await.success());
-        assert!(servers.log(0).contains("remove --feature-level-max"), "{}", servers.log(0));
-        servers.kill(0);
-        servers.set_flag("--feature-level-max=6");
         assert_eq!(restart(&mut servers).await, 1);
         assert_watch_is_canceled(&servers, 100).await;
 

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use super::unpack;
+use super::{CURRENT_LEVEL, unpack, until_level_at};
 use crate::servers::{Servers, kontiki, run, shared, until};
 
 /// The directory `n1` of a killed server, its `backup.db`, and in `seen` what its clients saw. The
@@ -55,6 +55,32 @@ fn assert_directory_opens(fixture: &[u8]) {
         }
         run(assert_intact(&mut servers));
     }
+}
+
+/// That release stored them under the empty key.
+#[test]
+fn the_users_of_206c5d1_do_not_count_as_keys_for_an_import() {
+    let _shared = shared();
+    run(Box::pin(async {
+        let mut source = Servers::unstarted_with(1);
+        source.start_all().await;
+        ask(&source.endpoint(0), &["put", "a", "1"]);
+        let mut servers = unpack(OF_206C5D1);
+        (1..3).for_each(|index| servers.mark_removed(index));
+        servers.start(0);
+        servers.until_ready(0).await;
+        let endpoint = servers.endpoint(0);
+        let as_root = |args: &[&str]| ask(&endpoint, &[args, &["--user=root:r"]].concat());
+        let users = as_root(&["user", "list"]);
+        as_root(&["del", "--prefix", ""]);
+        let from = source.endpoint(0);
+        let output = as_root(&["import", "--once", "--require-revisions", "--from", &from]);
+        assert!(output.contains("All revisions were preserved"), "{output}");
+        servers.kill(0);
+        servers.start(0);
+        servers.until_ready(0).await;
+        assert_eq!(as_root(&["user", "list"]), users);
+    }));
 }
 
 #[test]
@@ -118,6 +144,7 @@ async fn assert_intact(servers: &mut Servers) {
         let is_ready = || ask(&endpoint, &["get", "absent", "--user=root:r"]).is_empty();
         until("root can read", async || is_ready().then_some(())).await;
         assert_eq!(observe(&endpoint), expected.trim_end());
+        until_level_at(servers, &[0], CURRENT_LEVEL).await;
         servers.stop(0).await;
     }
 }

@@ -1,18 +1,11 @@
-//! Restored clusters in which one founder starts late or is limited to a low feature level.
+//! Restored clusters in which one founder starts late.
 //!
 //! Only a restored cluster elects its first leader without all founders.
 
-use super::{CURRENT_LEVEL, ask, feature_level, until_level};
+use super::{CURRENT_LEVEL, ask, until_level, until_level_at};
 use crate::servers::{Servers, kontiki, run, shared, until};
 
-/// The level of a cluster in which a founder has not reported.
-const FOUNDING_LEVEL: u64 = 3;
-
 const ROOT: &str = "--user=root:secret";
-
-fn limit_level(servers: &mut Servers, index: usize, level: u64) {
-    servers.set_env(index, "KONTIKI_FEATURE_LEVEL_MAX", level.to_string());
-}
 
 async fn start(servers: &mut Servers, indexes: &[usize]) {
     indexes.iter().for_each(|index| servers.start(*index));
@@ -55,61 +48,62 @@ async fn grant(servers: &Servers) -> String {
 }
 
 #[test]
-fn two_founders_serve_leases_and_accept_a_late_founder_at_level_3() {
+fn two_founders_reach_the_current_level_and_accept_a_late_founder() {
     let _shared = shared();
     run(async {
         let mut servers = restored_founders().await;
         start(&mut servers, &[0, 1]).await;
         let lease = grant(&servers).await;
-        assert_eq!(feature_level(&servers, 0), Some(FOUNDING_LEVEL));
+        until_level_at(&servers, &[0, 1], CURRENT_LEVEL).await;
 
-        limit_level(&mut servers, 2, FOUNDING_LEVEL);
-        start(&mut servers, &[2]).await;
-        for index in 0..3 {
-            let renewed =
-                client_command(&servers, index, &["lease", "keep-alive", "--once", &lease]);
-            assert!(renewed.contains("TTL(600)"), "{renewed}");
-        }
-        client_command(&servers, 0, &["downgrade", "validate", "3.5"]);
-
-        servers.stop(2).await;
-        limit_level(&mut servers, 2, CURRENT_LEVEL);
         start(&mut servers, &[2]).await;
         until_level(&servers, CURRENT_LEVEL).await;
-        // The previous release supports this level too.
-        client_command(&servers, 0, &["downgrade", "validate", "3.5"]);
+        let renewed = client_command(&servers, 2, &["lease", "keep-alive", "--once", &lease]);
+        assert!(renewed.contains("TTL(600)"), "{renewed}");
     });
 }
 
+/// The release stays at level 3 while a founder is missing, or while it is pinned there.
+#[cfg(feature = "release-tests")]
 #[test]
-fn a_quorum_that_includes_a_founder_at_level_3_serves_leases() {
+fn a_released_cluster_at_a_lower_level_upgrades_one_member_at_a_time() {
+    const LIMIT: &str = "KONTIKI_FEATURE_LEVEL_MAX";
     let _shared = shared();
-    run(async {
-        let mut servers = restored_founders().await;
-        limit_level(&mut servers, 1, FOUNDING_LEVEL);
-        start(&mut servers, &[0, 1]).await;
-        grant(&servers).await;
-        start(&mut servers, &[2]).await;
-        until_level(&servers, FOUNDING_LEVEL).await;
-    });
-}
-
-#[test]
-fn a_cluster_bootstrapped_at_level_one_waits_for_all_members() {
-    let _shared = shared();
-    run(async {
-        let mut servers = restored_founders().await;
-        servers.start(0);
-        for limit in [1, CURRENT_LEVEL] {
-            limit_level(&mut servers, 1, limit);
-            start(&mut servers, &[1]).await;
-            let rejected = servers.client(0).await.lease_grant(600, None).await.unwrap_err();
-            assert!(rejected.to_string().contains("stays at level 1"), "{rejected}");
-            servers.stop(1).await;
-        }
-        start(&mut servers, &[1, 2]).await;
-        until_level(&servers, CURRENT_LEVEL).await;
-    });
+    for (running, level_max) in [(&[0, 1][..], CURRENT_LEVEL), (&[0, 1, 2], 3)] {
+        run(Box::pin(async {
+            let mut servers = restored_founders().await;
+            for index in 0..3 {
+                servers.set_program(index, &super::released_binary());
+                servers.set_env(index, LIMIT, level_max.to_string());
+            }
+            start(&mut servers, running).await;
+            until_level_at(&servers, running, 3).await;
+            let lease = grant(&servers).await;
+            client_command(&servers, 0, &["user", "add", "root:secret"]);
+            client_command(&servers, 0, &["user", "grant-role", "root", "root"]);
+            client_command(&servers, 0, &["auth", "enable"]);
+            for &upgraded in running {
+                servers.stop(upgraded).await;
+                servers.set_program(upgraded, crate::servers::binary().as_ref());
+                servers.set_env(upgraded, LIMIT, CURRENT_LEVEL.to_string());
+                start(&mut servers, &[upgraded]).await;
+                for &index in running {
+                    servers.until_ready(index).await;
+                    let name = format!("{upgraded}/{index}");
+                    client_command(&servers, index, &["role", "add", &name, ROOT]);
+                    client_command(&servers, index, &["put", &name, "v", "--lease", &lease, ROOT]);
+                }
+            }
+            until_level_at(&servers, running, CURRENT_LEVEL).await;
+            if running.len() < 3 {
+                // The late founder still runs the release.
+                start(&mut servers, &[2]).await;
+            }
+            until_level(&servers, CURRENT_LEVEL).await;
+            let roles = client_command(&servers, 2, &["role", "list", ROOT]);
+            assert_eq!(roles.matches('/').count(), running.len().pow(2), "{roles}");
+        }));
+    }
 }
 
 #[test]
@@ -138,30 +132,5 @@ fn two_restored_founders_serve_logins_and_leases() {
         .await;
         let renewed = client_command(&servers, 0, &["lease", "keep-alive", "--once", &lease, ROOT]);
         assert!(renewed.contains("TTL(600)"), "{renewed}");
-    });
-}
-
-#[test]
-fn restored_leases_expire_below_the_feature_level_of_leases() {
-    let _shared = shared();
-    run(async {
-        let mut servers = Servers::unstarted();
-        let backup = servers.data_dir(0).with_file_name("backup.db");
-        let backup = backup.to_str().unwrap();
-        let source = Servers::three().await;
-        let lease = source.client(0).await.lease_grant(6, None).await.unwrap().id();
-        client_command(&source, 0, &["put", "key", "v", "--lease", &format!("{lease:x}")]);
-        client_command(&source, 0, &["snapshot", "save", backup]);
-        drop(source);
-
-        for index in 0..3 {
-            restore(&servers, index, backup);
-            limit_level(&mut servers, index, 2);
-        }
-        start(&mut servers, &[0, 1, 2]).await;
-        until("the lease expires", async || {
-            ask(&servers.endpoint(0), &["get", "key"]).is_empty().then_some(())
-        })
-        .await;
     });
 }

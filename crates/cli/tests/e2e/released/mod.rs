@@ -114,56 +114,28 @@ async fn outlive_restarts(servers: &mut Servers) {
     assert!(client.get("held", None).await.unwrap().kvs().is_empty());
 }
 
-/// A server that is limited to level 1 stands in for a version that supports no higher level.
 #[test]
-fn upgrading_the_last_server_raises_the_feature_level_and_prevents_downgrades() {
+fn a_limit_below_the_lowest_level_is_rejected_before_the_data_is_touched() {
     let _shared = shared();
     run(async {
-        let mut servers = Servers::unstarted();
-        let set = |servers: &mut Servers, index, level: &str| {
-            servers.set_env(index, "KONTIKI_FEATURE_LEVEL_MAX", level.to_owned());
-        };
-        (0..3).for_each(|index| set(&mut servers, index, "1"));
-        servers.start_all().await;
-        for (index, level) in [(0, "2"), (1, "2"), (0, "1"), (2, "2"), (0, "2")] {
-            assert_eq!(feature_level(&servers, 2), Some(1));
-            let answer = ask(&servers.endpoint(2), &["downgrade", "validate", "3.5"]);
-            assert_eq!(answer, "Downgrade validate success, cluster version 3.6");
-            servers.stop(index).await;
-            set(&mut servers, index, level);
-            servers.start(index);
-            servers.until_ready(index).await;
-        }
-        until_level(&servers, 2).await;
-
-        // This level stores client URLs in the log, so they are listed even for a server that is
-        // down.
-        servers.kill(2);
-        servers.stop(0).await;
+        let mut servers = Servers::unstarted_with(1);
+        servers.set_flag("--feature-level-max=5");
         servers.start(0);
-        servers.until_ready(0).await;
-        let members = servers.client(0).await.member_list().await.unwrap();
-        let urls: Vec<_> = members.members().iter().flat_map(|m| m.client_urls()).collect();
-        assert!(urls.iter().any(|url| url.ends_with(&servers.endpoint(2))), "{urls:?}");
-
-        servers.start(2);
-        servers.until_ready(2).await;
-        servers.stop(0).await;
-        set(&mut servers, 0, "1");
-        servers.start(0);
-        let ended = end_of(servers.child(0), "a server below the cluster's feature level").await;
-        assert_eq!(ended.code(), Some(1));
+        assert!(!end_of(servers.child(0), "the refusal").await.success());
         let log = servers.log(0);
-        assert!(log.lines().last().unwrap().contains("cannot be lowered"), "{log}");
-        set(&mut servers, 0, "2");
-        servers.start(0);
-        servers.until_ready(0).await;
+        assert!(log.contains("restart every member with 0.1.5 and without this flag"), "{log}");
+        assert!(!servers.data_dir(0).join("member").exists());
     });
 }
 
+/// Waits until all three servers have recorded `level`.
 async fn until_level(servers: &Servers, level: u64) {
+    until_level_at(servers, &[0, 1, 2], level).await;
+}
+
+async fn until_level_at(servers: &Servers, indexes: &[usize], level: u64) {
     until("the feature level rises", async || {
-        (0..3).all(|index| feature_level(servers, index) == Some(level)).then_some(())
+        indexes.iter().all(|&index| feature_level(servers, index) == Some(level)).then_some(())
     })
     .await;
 }
@@ -188,17 +160,15 @@ async fn lead(servers: &Servers, index: usize) {
     .await;
 }
 
-/// Compression waits for the feature level, and members with different settings store the same bytes.
+/// Members with different settings store the same bytes.
 #[test]
-fn values_are_compressed_once_all_members_support_it() {
+fn the_member_that_receives_a_value_decides_on_its_compression() {
     const VALUE_BYTES: u16 = 60_000;
     let _shared = shared();
     run(async {
         let mut servers = Servers::unstarted();
-        servers.set_env(2, "KONTIKI_FEATURE_LEVEL_MAX", "4".to_owned());
         servers.set_env(1, "KONTIKI_COMPRESS_VALUES", "false".to_owned());
         servers.start_all().await;
-        until_level(&servers, 4).await;
         let is_compressed = async |servers: &Servers, index| {
             let (mut client, value) = (servers.client(index).await, "v".repeat(VALUE_BYTES.into()));
             let before = client.status().await.unwrap().raft_used_db_size();
@@ -216,11 +186,6 @@ fn values_are_compressed_once_all_members_support_it() {
             });
             size.await - before < i64::from(VALUE_BYTES / 2)
         };
-        assert!(!is_compressed(&servers, 0).await);
-        servers.stop(2).await;
-        servers.set_env(2, "KONTIKI_FEATURE_LEVEL_MAX", CURRENT_LEVEL.to_string());
-        servers.start(2);
-        until_level(&servers, CURRENT_LEVEL).await;
         assert!(is_compressed(&servers, 0).await);
         assert!(!is_compressed(&servers, 1).await);
     });

@@ -14,15 +14,8 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{CURRENT_LEVEL, ask, feature_level, until_level};
+use super::{CURRENT_LEVEL, ask, until_level};
 use crate::servers::{Servers, binary, run, shared, until};
-
-/// The binary before the upgrade, and its highest feature level.
-#[derive(Clone, Copy)]
-struct Release<'a> {
-    program: &'a Path,
-    level: u64,
-}
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -33,29 +26,17 @@ const RENEWED_TTL: i64 = 10;
 const CONTENDER_TTL: i64 = 3600;
 
 #[test]
-fn raising_the_feature_level_from_3_keeps_writes_permissions_leases_and_locks() {
-    upgrade_from(Release { program: binary().as_ref(), level: 3 });
-}
-
-#[cfg(feature = "slow-tests")]
-#[test]
-fn raising_the_feature_level_from_4_keeps_writes_permissions_leases_and_locks() {
-    upgrade_from(Release { program: binary().as_ref(), level: 4 });
-}
-
-#[cfg(feature = "slow-tests")]
-#[test]
-fn raising_the_feature_level_from_5_keeps_writes_permissions_leases_and_locks() {
-    upgrade_from(Release { program: binary().as_ref(), level: 5 });
+fn rolling_restarts_keep_writes_permissions_leases_and_locks() {
+    upgrade_from(binary().as_ref());
 }
 
 #[cfg(feature = "release-tests")]
 #[test]
 fn an_upgrade_from_the_release_keeps_writes_permissions_leases_and_locks() {
-    upgrade_from(Release { program: &super::released_binary(), level: 6 });
+    upgrade_from(&super::released_binary());
 }
 
-fn upgrade_from(release: Release<'_>) {
+fn upgrade_from(release: &Path) {
     let _shared = shared();
     run(Box::pin(async {
         let mut servers = start_released_cluster(release).await;
@@ -73,9 +54,8 @@ fn upgrade_from(release: Release<'_>) {
         // Includes a rollback, so the release must read what this build has written.
         let steps = [(0, false), (1, false), (0, true), (2, false), (0, false)];
         for (step, (index, is_released)) in steps.into_iter().enumerate() {
-            assert_eq!(feature_level(&servers, 1), Some(release.level));
             servers.stop(index).await;
-            set_version(&mut servers, index, is_released.then_some(release));
+            servers.set_program(index, if is_released { release } else { binary().as_ref() });
             servers.start(index);
             root.transfer_leadership(index).await;
             let mut leader = root.clients[index].clone();
@@ -91,7 +71,7 @@ fn upgrade_from(release: Release<'_>) {
         root.clients[0].clone().role_add("upgraded").await.unwrap();
         load.until_progress().await;
 
-        // Recovery spans both feature levels, with the store and without it.
+        // Recovery spans the entries of both versions, with the store and without it.
         for index in 0..2 {
             servers.kill(index);
             if index == 1 {
@@ -122,19 +102,11 @@ fn upgrade_from(release: Release<'_>) {
     }));
 }
 
-/// Selects a release, or this build, for a member's next start.
-fn set_version(servers: &mut Servers, index: usize, release: Option<Release<'_>>) {
-    servers.set_program(index, release.map_or(binary().as_ref(), |release| release.program));
-    let level = release.map_or(CURRENT_LEVEL, |release| release.level);
-    servers.set_env(index, "KONTIKI_FEATURE_LEVEL_MAX", level.to_string());
-}
-
-async fn start_released_cluster(release: Release<'_>) -> Servers {
+async fn start_released_cluster(release: &Path) -> Servers {
     let mut servers = Servers::unstarted();
     servers.set_flag("--bcrypt-cost=4");
-    (0..3).for_each(|index| set_version(&mut servers, index, Some(release)));
+    (0..3).for_each(|index| servers.set_program(index, release));
     servers.start_all().await;
-    until_level(&servers, release.level).await;
     let mut client = servers.client(0).await;
     for name in ["root", "app"] {
         client.user_add(name, "secret", None).await.unwrap();
@@ -242,7 +214,6 @@ impl Workload {
         }
     }
 
-    /// Each attempt has its own lease: below feature level 4, retrying with the same lease is unsafe.
     async fn contend(self: Rc<Self>) {
         while !self.is_stopping.get() {
             let grant =

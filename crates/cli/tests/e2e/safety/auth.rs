@@ -29,25 +29,23 @@ async fn assert_locked_out(api: &Api) {
 fn a_member_that_missed_auth_enable_rejects_anonymous_requests() {
     let _shared = shared();
     run(async {
-        for level in ["--feature-level-max=3", "--feature-level-max=4"] {
-            let (servers, links) = proxied_cluster(&[level]).await;
-            let leader = servers.leader().await;
-            let follower = (leader + 1) % 3;
-            let stale = Api::at(&servers, follower);
-            isolate(&links, follower);
-            let root = enable_auth(&Api::at(&servers, leader)).await;
-            root.put("secret", "x").await.unwrap();
-            let mut watch = stale.watch("secret").await.unwrap();
-            let heal = async {
-                // This round trip follows the requests on the same connection.
-                assert_eq!(stale.count("secret", true).await, Ok(0));
-                links.heal();
-            };
-            tokio::join!(assert_locked_out(&stale), heal);
-            assert!(next(&mut watch).await.unwrap().canceled);
-            assert_eq!(stale.put("intruder", "x").await.unwrap_err(), "user name is empty");
-            assert_eq!(root.count("intruder", false).await, Ok(0));
-        }
+        let (servers, links) = proxied_cluster(&[]).await;
+        let leader = servers.leader().await;
+        let follower = (leader + 1) % 3;
+        let stale = Api::at(&servers, follower);
+        isolate(&links, follower);
+        let root = enable_auth(&Api::at(&servers, leader)).await;
+        root.put("secret", "x").await.unwrap();
+        let mut watch = stale.watch("secret").await.unwrap();
+        let heal = async {
+            // This round trip follows the requests on the same connection.
+            assert_eq!(stale.count("secret", true).await, Ok(0));
+            links.heal();
+        };
+        tokio::join!(assert_locked_out(&stale), heal);
+        assert!(next(&mut watch).await.unwrap().canceled);
+        assert_eq!(stale.put("intruder", "x").await.unwrap_err(), "user name is empty");
+        assert_eq!(root.count("intruder", false).await, Ok(0));
     });
 }
 

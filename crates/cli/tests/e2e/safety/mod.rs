@@ -15,7 +15,7 @@ use client::{Api, http_get};
 /// For scenarios that an election on a busy machine would disrupt.
 const STABLE_LEADER: &str = "--election-timeout=2000";
 
-/// Starts three members with extra flags, and waits until their feature level has risen.
+/// Starts three members with extra flags.
 async fn cluster(flags: &[&str]) -> Servers {
     let mut servers = Servers::unstarted();
     start(&mut servers, flags).await;
@@ -33,13 +33,6 @@ async fn proxied_cluster(flags: &[&str]) -> (Servers, Links) {
 async fn start(servers: &mut Servers, flags: &[&str]) {
     flags.iter().for_each(|flag| servers.set_flag(flag));
     servers.start_all().await;
-    for index in 0..3 {
-        until("the highest feature level", async || {
-            let known = metric(servers, index, "kontiki_member_feature_level").await?;
-            (metric(servers, index, "kontiki_feature_level").await? == known).then_some(())
-        })
-        .await;
-    }
 }
 
 /// The first sample of a metric.

@@ -28,7 +28,6 @@ use crate::{
         access::{Permit, queue_range},
         kv, leases,
     },
-    config::features,
     state::service::Service,
     status::{self, Failure, Refusal},
 };
@@ -185,9 +184,7 @@ impl Waiter {
         let KeyValue { create_revision, mod_revision, .. } = self.entry;
         let delete = delete_if_unchanged(&self.entry);
         // No attempt preceded the one that created the key, and any later one rewrites it.
-        if create_revision == mod_revision
-            && self.service.registry.has_level(features::LOCK_TAKEOVER)
-        {
+        if create_revision == mod_revision {
             return delete;
         }
         // Otherwise the key is known not to hold the lock only while another key is ahead of it.
@@ -279,10 +276,6 @@ async fn delete_local_version(
     key: &Bytes,
     created: Option<i64>,
 ) -> Result<Option<i64>, Failure> {
-    // A partition can delay this proposal, and older members grant a key without rewriting it.
-    if !service.registry.has_level(features::LOCK_TAKEOVER) {
-        return Ok(None);
-    }
     let is_wanted = |entry: &KeyValue| created.is_none_or(|it| it == entry.create_revision);
     let Some(entry) = read(service, key_only(key)).await?.filter(is_wanted) else {
         return Ok(None);

@@ -21,7 +21,7 @@ use super::{
 use crate::{
     ServerConfig, ServerOptions, StartError,
     archive::origin::{Kind, Origin},
-    config::{Checked, features, raft_address, settings::Settings},
+    config::{Checked, raft_address, settings::Settings},
     error::EtcdDataError,
     server::recovery_record,
     state::members,
@@ -208,7 +208,7 @@ impl Adoption {
         let restoring = directory.begin().map_err(EtcdDataError::access(&config.data_dir));
         let restoring = restoring.map_err(refused)?;
         let adoption = Self { directory, restoring, _member: member, _lock: lock };
-        let genesis = genesis(&metadata, &log, (config, &checked), options);
+        let genesis = genesis(&metadata, &log, (config, &checked));
         match adoption.convert((config, &checked), options, genesis, log.term) {
             Ok(identity) => Ok((adoption, identity)),
             Err(error) => {
@@ -324,7 +324,6 @@ fn genesis(
     metadata: &Metadata,
     log: &Summary,
     (config, checked): (&ServerConfig, &Checked),
-    options: &ServerOptions,
 ) -> Membership {
     let peer_urls: Vec<String> =
         metadata.members.iter().flat_map(|member| members::canonical(&member.peer_urls)).collect();
@@ -332,9 +331,8 @@ fn genesis(
     let address = Some(raft_address(&peer_urls)).filter(|address| !address.is_empty());
     let address = address.unwrap_or_else(|| checked.advertised.clone());
     let record = members::adopted(log.ids.cluster, log.ids.member, &config.name, peer_urls);
-    let level = options.feature_level_max.unwrap_or(u64::MAX).min(features::LEVEL);
     let mut genesis = Membership::of_voters([(NodeId(1), address)]);
-    genesis.members[0].context = members::with_level(&record, level);
+    genesis.members[0].context = record;
     genesis
 }
 

@@ -14,7 +14,6 @@ use super::{
     limited_disk::LimitedDisk,
 };
 use crate::{
-    config::features,
     proto::kontikipb::{ImportAction, ImportRequest},
     server::RunningServer,
     state::{auth::Guard, machine::command, service::Service},
@@ -162,7 +161,6 @@ async fn a_snapshot_is_not_written_into_the_reserve() {
 async fn the_start_of_an_import_waits_for_space() {
     let (members, servers) = cluster(&[LARGE]).await;
     let (Member { config, disk, .. }, service) = (&members[0], &servers[0].service);
-    service.wait_for_level(features::IMPORT).await.unwrap();
     commit(service, &large_value(0)).await;
     commit(service, &delete_all()).await;
     service.store.flush().unwrap();

@@ -13,7 +13,6 @@ use tokio::time;
 use super::fixture::{Member, TIMEOUT, commit, compact, start_cluster, until};
 use crate::{
     ServerConfig, ServerOptions,
-    config::features,
     memory::Limits,
     proto::etcdserverpb::{AlarmMember, AlarmType},
     server::{RunningServer, Server},
@@ -37,10 +36,6 @@ async fn cluster(limits: &[u64]) -> (Vec<Member>, Vec<RunningServer>) {
             config.priority = u8::from(index == 0);
         })
         .await;
-    for server in &servers {
-        let registry = &server.service.registry;
-        until("the feature level", async || registry.has_level(features::MEMORY_LIMITS)).await;
-    }
     (members, servers)
 }
 
@@ -250,24 +245,6 @@ async fn a_deletion_is_limited_by_the_smallest_member() {
     assert!(status.message().contains("bytes of memory"), "{status}");
     clear(service, 35).await;
     assert_converges(&servers).await;
-}
-
-#[tokio::test]
-async fn a_deletion_that_cannot_carry_a_limit_is_refused_before_it_is_proposed() {
-    let dir = tempfile::tempdir().unwrap();
-    let options = ServerOptions {
-        memory_limit_bytes: Some(SMALL),
-        feature_level_max: Some(features::MEMORY_LIMITS - 1),
-        ..ServerOptions::default()
-    };
-    let server = Server::start_with(ServerConfig::on_free_ports(dir.path()), options);
-    let server = Box::pin(server).await.unwrap();
-    assert!(server.ready().await);
-    let count = fill(&server.service, 0).await;
-    let Failure(status) = server.service.propose(delete("k/").encode()).await.unwrap_err();
-    assert!(status.message().contains("bytes of memory"), "{status}");
-    clear(&server.service, count).await;
-    assert_eq!(server.service.store.key_count(), 0);
 }
 
 #[tokio::test]

@@ -3,11 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use kontiki_store::{
-    Compare, CompareResult, CompareTarget, MetadataCommand, PutRequest, Request, RequestOp,
-    StoreCommand, TxnRequest,
-};
-use prost::Message as _;
+use kontiki_store::{MetadataCommand, Request, RequestOp, StoreCommand};
 
 use super::{AuthState, AuthTable, table::LEGACY_KEY};
 
@@ -55,20 +51,7 @@ impl AuthChange {
     }
 }
 
-/// The transaction that replaces the single-value form of the table.
-pub(crate) fn legacy_change(state: &AuthState, table: &AuthTable) -> Request {
-    let unchanged = Compare {
-        result: CompareResult::Equal,
-        target: CompareTarget::Mod(state.version),
-        key: LEGACY_KEY,
-        range_end: Bytes::new(),
-    };
-    let value = table.encode_to_vec().into();
-    let put = RequestOp::Put(PutRequest { key: LEGACY_KEY, value, ..PutRequest::default() });
-    Request::Txn(TxnRequest { compare: vec![unchanged], success: vec![put], failure: Vec::new() })
-}
-
-/// Whether a command was made by [`legacy_change`].
+/// Whether a command replaces the single-value form of the table.
 pub(crate) fn is_legacy_change(command: &StoreCommand) -> bool {
     let StoreCommand::Request(Request::Txn(txn)) = command else { return false };
     matches!(txn.success.first(), Some(RequestOp::Put(put)) if put.key == LEGACY_KEY)

@@ -27,7 +27,7 @@ use kontiki_store::{RangeRequest, Store};
 use prost::Message as _;
 use tokio::sync::watch;
 
-pub(crate) use change::{AuthChange, is_legacy_change, legacy_change};
+pub(crate) use change::{AuthChange, is_legacy_change};
 pub(crate) use guard::{Guard, Identity, Need};
 pub(crate) use policy::{AuthState, Grants};
 pub(crate) use table::AuthTable;

@@ -137,7 +137,7 @@ impl LeaseClock {
     }
 
     /// Starts or stops the clock. Call it every [`LeaseExpiry::INTERVAL`].
-    pub(crate) fn sample(&self, status: &Status, expects_ticks: bool) {
+    pub(crate) fn sample(&self, status: &Status) {
         let (mut state, elapsed) = self.lock();
         let now = self.env.now();
         if mem::replace(&mut state.applied, status.applied_index) < status.applied_index
@@ -153,8 +153,7 @@ impl LeaseClock {
         let is_lagging = self.is_lagging(&state, now);
         let has_leader = status.soft_state.leader.is_some();
         let is_silent = TICK_INTERVAL + self.outage_after < now.saturating_sub(state.applied_at);
-        let is_stalled = self.outage_after < now.saturating_sub(state.progressed_at)
-            || (expects_ticks && is_silent);
+        let is_stalled = self.outage_after < now.saturating_sub(state.progressed_at) || is_silent;
         let was_suspended = self.outage_after < now.saturating_sub(state.sampled_at);
         state.is_running = has_leader && !is_stalled && !is_lagging;
         (state.elapsed, state.sampled_at) = (elapsed, now);

@@ -1,20 +1,20 @@
 //! The commands in the Raft log. The first byte selects the kind.
 //!
-//! | byte | content | feature level |
-//! | --- | --- | --- |
-//! | `0xa0` | an [`Announcement`] | 1 |
-//! | `0xa1` | an announcement that also asks the other members for theirs | 1 |
-//! | `0xa2` | an `AlarmMember` to disarm | 1 |
-//! | `0xa3` | a store command with the anonymous guard | 4 |
-//! | `0xa4` | length-delimited [`Guards`], then a store command | 4 |
-//! | `0xa5` | an [`AuthChange`] | 4 |
-//! | `0xa6` | a [`LeaseDeadline`] request or report | 4 |
-//! | `0xa7` | length-delimited [`Guards`], then an [`ImportRequest`] | 4 |
-//! | `0xa8` | a request ID of 16 bytes, then any other command | 5 |
-//! | `0xa9` | a [`DeletionLimit`] of 32 bytes, then a command without an envelope | 6 |
-//! | `0xaa` | a command without an envelope, which is accepted despite NOSPACE | 6 |
-//! | `0xab` | an amount to add to the revision, as a protobuf `Int64Value` | 6 |
-//! | other | a store command; the byte is the version of its encoding | |
+//! | byte | content |
+//! | --- | --- |
+//! | `0xa0` | an [`Announcement`] |
+//! | `0xa1` | an announcement that also asks the other members for theirs |
+//! | `0xa2` | an `AlarmMember` to disarm |
+//! | `0xa3` | a store command with the anonymous guard |
+//! | `0xa4` | length-delimited [`Guards`], then a store command |
+//! | `0xa5` | an [`AuthChange`] |
+//! | `0xa6` | a [`LeaseDeadline`] request or report |
+//! | `0xa7` | length-delimited [`Guards`], then an [`ImportRequest`] |
+//! | `0xa8` | a request ID of 16 bytes, then any other command |
+//! | `0xa9` | a [`DeletionLimit`] of 32 bytes, then a command without an envelope |
+//! | `0xaa` | a command without an envelope, which is accepted despite NOSPACE |
+//! | `0xab` | an amount to add to the revision, as a protobuf `Int64Value` |
+//! | other | a store command; the byte is the version of its encoding |
 
 use std::{borrow::Cow, error::Error};
 

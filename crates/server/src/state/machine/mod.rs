@@ -24,7 +24,7 @@ use tokio::sync::{Mutex, Notify, watch};
 
 use self::memory::{Install, OutOfMemory};
 use crate::{
-    config::{features, settings::Settings},
+    config::settings::Settings,
     environment::Env,
     memory::MemoryBudget,
     proto::etcdserverpb as pb,
@@ -49,11 +49,9 @@ use crate::{
     telemetry::apply_counts::ApplyCounts,
 };
 
-/// Members compare state hashes only within one scheme. This one covers keys and revisions.
-const HASH_KEYS: u32 = 1;
-
-/// This scheme also covers leases and metadata.
-const HASH_TABLES: u32 = 2;
+/// Members compare state hashes only within one scheme. This one covers keys, revisions, leases and
+/// metadata.
+const HASH_SCHEME: u32 = 2;
 
 /// An allowance for the partly used file system blocks of a restored store.
 const BLOCK_SLACK: u64 = 8 << 20;
@@ -226,7 +224,6 @@ impl StateMachine for KvMachine {
         self.reserve.sample(&self.store);
         self.leases.reload(&self.store);
         self.signals.restored.notify_one();
-        self.registry.on_snapshot_restored();
         Ok(())
     }
 
@@ -245,11 +242,7 @@ impl StateMachine for KvMachine {
             return None;
         }
         let hash = self.store.quick_hash();
-        let state = if self.registry.has_level(features::TABLE_HASHES) {
-            StateHash::new(HASH_TABLES, hash.state ^ hash.tables)
-        } else {
-            StateHash::new(HASH_KEYS, hash.state)
-        };
+        let state = StateHash::new(HASH_SCHEME, hash.state ^ hash.tables);
         Some(state.with_changes(hash.changes))
     }
 
@@ -442,8 +435,15 @@ impl KvMachine {
             self.reserve.set_peer_window(id, announced.write_window);
         }
         let memory = announced.memory.unwrap_or_default();
-        let info =
-            MemberInfo { name, client_urls, alarms, memory, is_at_quota, answers: level.answers };
+        let info = MemberInfo {
+            name,
+            client_urls,
+            alarms,
+            memory,
+            is_at_quota,
+            answers: level.answers,
+            at: at.index,
+        };
         self.registry.on_announcement(at, id, info, level);
         self.note_capacities();
         self.note_levels();

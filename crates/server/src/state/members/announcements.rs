@@ -18,6 +18,8 @@ pub(crate) struct MemberInfo {
     pub(crate) is_at_quota: bool,
     /// The latest question that the member had applied.
     pub(crate) answers: Index,
+    /// The log index of the announcement.
+    pub(crate) at: Index,
 }
 
 /// The memory that the store of a peer takes.
@@ -52,7 +54,6 @@ impl MemberRegistry {
             members.clone().find(|member| member.id == id).or_else(|| members.find(may_be));
         let member = member.map(|member| (member.id, member.node));
         inner.levels.hear(at.index, member.unwrap_or_default().1, level);
-        inner.founding.on_report(level.level);
         if let Some((id, _)) = member {
             inner.announced.insert(id, info);
         }

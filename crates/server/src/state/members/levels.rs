@@ -2,7 +2,7 @@
 
 use kontiki::{FeatureLevels, LevelStatement};
 
-use super::{Member, MemberRegistry};
+use super::{Inner, Member, MemberRegistry, data_nodes};
 use crate::{
     config::features::{self, Outgrown},
     status::{self, Failure},
@@ -17,6 +17,30 @@ pub(crate) struct ClusterLevel {
     pub(crate) version: String,
 }
 
+impl Inner {
+    /// Returns the level to record for `members`, if it is higher than theirs.
+    ///
+    /// Every member supports the lowest level, so neither a silent member nor an enabled downgrade
+    /// holds it back.
+    pub(super) fn next_level(&self, members: &[Member]) -> Option<u64> {
+        let is_held = members.iter().any(|member| !member.downgrade_target.is_empty());
+        let agreed = self.levels.due(data_nodes(members)).filter(|_| !is_held);
+        let lowest = (!self.has_pinned_member()).then_some(features::LEVEL_MIN);
+        let is_higher =
+            |level: &u64| members.iter().all(|member| member.cluster_level.level < *level);
+        agreed.max(lowest).filter(is_higher)
+    }
+
+    /// Whether a member of 0.1.5 runs with a lower `--feature-level-max` than the lowest level. It
+    /// applies all commands of that level, but would exit if the level were recorded.
+    fn has_pinned_member(&self) -> bool {
+        self.members.iter().any(|member| {
+            self.levels.known_by(member.node).is_some_and(|level| level < features::LEVEL_MIN)
+                && self.announced.get(&member.id).is_some_and(|info| self.started_after < info.at)
+        })
+    }
+}
+
 impl MemberRegistry {
     /// Returns the feature level part of this server's announcement.
     pub(crate) fn level_statement(&self, is_question: bool) -> LevelStatement {
@@ -25,9 +49,7 @@ impl MemberRegistry {
 
     /// Caps the feature level that this server supports.
     pub(crate) fn limit_level(&self, level_max: u64) {
-        let mut inner = self.inner_mut();
-        inner.founding.on_report(level_max);
-        inner.levels = FeatureLevels::new(features::LEVEL.min(level_max));
+        self.inner_mut().levels = FeatureLevels::new(features::LEVEL.min(level_max));
     }
 
     /// Returns the cluster's level and the level that each member has reported.
@@ -37,14 +59,12 @@ impl MemberRegistry {
         (inner.levels.level(), known.collect())
     }
 
-    /// Whether the cluster has reached a feature level.
-    pub(crate) fn has_level(&self, level: u64) -> bool {
-        level <= self.inner().levels.level()
-    }
-
-    /// False while a corrupted log lacks the membership, which holds the level, at the applied index.
-    pub(crate) fn is_level_known(&self) -> bool {
-        self.inner().applied.is_some()
+    /// Whether an existing cluster is below the lowest level, and a member has yet to report its own.
+    pub(crate) fn awaits_reports(&self) -> bool {
+        let inner = self.inner();
+        inner.levels.level() < features::LEVEL_MIN
+            && inner.members.iter().any(|member| member.is_recorded)
+            && inner.levels.due(data_nodes(&inner.members)).is_none()
     }
 
     /// Fails if the cluster has not reached `level`. The error names the lagging members.

@@ -3,8 +3,6 @@
 //! It combines the durable [`records`] in the membership with the members' [`announcements`].
 
 mod announcements;
-mod founders;
-mod founding;
 mod ids;
 mod levels;
 mod records;
@@ -17,16 +15,14 @@ use std::{
     sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard},
 };
 
-use kontiki::{EntryId, FeatureLevels, Membership, NodeId};
+use kontiki::{EntryId, FeatureLevels, Index, Membership, NodeId};
 
 pub(crate) use self::{
     announcements::MemberInfo,
-    founding::FounderReports,
     ids::{address, canonical, hash_of},
-    records::{adopted, of_cluster, with_level},
+    records::{adopted, of_cluster},
 };
 use self::{
-    founding::Founding,
     ids::{cluster_id, founder_id},
     levels::ClusterLevel,
     records::recorded_cluster,
@@ -95,7 +91,8 @@ struct Inner {
     /// The latest announcement by member ID. Not durable: a starting server queries its peers.
     announced: BTreeMap<u64, MemberInfo>,
     levels: FeatureLevels,
-    founding: Founding,
+    /// The end of the log when this server started. Earlier announcements may be obsolete.
+    started_after: Index,
     /// The highest level in any record.
     cluster_level: ClusterLevel,
 }
@@ -142,7 +139,7 @@ impl MemberRegistry {
                 applied: None,
                 announced: BTreeMap::new(),
                 levels: FeatureLevels::new(features::LEVEL),
-                founding: Founding::new(),
+                started_after: Index::ZERO,
                 cluster_level: ClusterLevel::default(),
             }),
         }
@@ -279,8 +276,7 @@ impl MemberRegistry {
     pub(crate) fn follow(&self, at: EntryId, membership: &Membership) {
         self.set_members_if(membership, |_| true);
         let mut inner = self.inner_mut();
-        let Inner { members, levels, cluster_level, founding, .. } = &mut *inner;
-        founding.on_membership(members);
+        let Inner { members, levels, cluster_level, .. } = &mut *inner;
         levels.follow(at.index, data_nodes(members), cluster_level.level);
         inner.removal.on_applied(at);
         inner.applied = Some(membership.clone());

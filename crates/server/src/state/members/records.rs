@@ -9,14 +9,14 @@ use kontiki::{Bytes, Change, MemberRole, Membership, Promotion};
 use prost::Message as _;
 
 use super::{
-    Member, MemberRegistry, data_nodes,
+    Member, MemberRegistry,
     ids::{address, cluster_id, founder_id, member_id, urls_of, with_scheme},
     levels::ClusterLevel,
 };
-use crate::config::{alternatives, features};
+use crate::config::alternatives;
 
 /// The context of a Raft member. Fields are only ever added. Older servers drop unknown fields when
-/// they rewrite a record, so a new field needs a [feature level](features).
+/// they rewrite a record, so a new field needs a [feature level](crate::config::features).
 #[derive(Clone, PartialEq, prost::Message)]
 struct Record {
     #[prost(fixed64, tag = "1")]
@@ -33,14 +33,12 @@ struct Record {
     feature_level: u64,
     #[prost(string, tag = "6")]
     feature_version: String,
-    /// Requires [`features::CLIENT_URLS`].
     #[prost(string, repeated, tag = "7")]
     client_urls: Vec<String>,
-    /// Stored in all records, because version 0.1.0 drops it from those that it rewrites.
+    /// Equal in all records.
     #[prost(string, tag = "8")]
     downgrade_target: String,
-    /// Set by a restore. The cluster is still [new](super::founding), and rewrites the record. This
-    /// needs no feature level, because any rewrite drops it.
+    /// Set by a restore, and dropped when the cluster writes its first records.
     #[prost(bool, tag = "9")]
     is_provisional: bool,
 }
@@ -167,18 +165,14 @@ impl MemberRegistry {
     /// Returns the changes that record this server's name and URLs, and a new feature level.
     pub(crate) fn unpublished(&self, members: &[Member]) -> Vec<Change> {
         let inner = self.inner();
-        let is_held = members.iter().any(|member| !member.downgrade_target.is_empty());
-        let due = inner.levels.due(data_nodes(members));
-        let due = due.or_else(|| inner.founding_level(members)).filter(|_| !is_held);
-        let level = due.unwrap_or(inner.levels.level());
-        let has_urls = features::CLIENT_URLS <= level;
+        let due = inner.next_level(members);
         let next = members.iter().map(|member| {
             let mut next = member.clone();
             if let Some(level) = due {
                 let version = env!("CARGO_PKG_VERSION").to_owned();
                 next.cluster_level = ClusterLevel { level, version };
                 // Avoids one more membership change per member.
-                if let Some(announced) = inner.announced.get(&member.id).filter(|_| has_urls) {
+                if let Some(announced) = inner.announced.get(&member.id) {
                     next.client_urls.clone_from(&announced.client_urls);
                 }
             }
@@ -186,14 +180,11 @@ impl MemberRegistry {
                 let others = || members.iter().filter(|other| other.node != member.node);
                 if let Some(urls) = &inner.moved_to
                     && !others().flat_map(|other| &other.peer_urls).any(|url| urls.contains(url))
-                    && (urls.len() == 1 || features::SEVERAL_PEER_URLS <= level)
                 {
                     next.peer_urls.clone_from(urls);
                 }
                 next.name.clone_from(&inner.own.name);
-                if has_urls {
-                    next.client_urls.clone_from(&inner.own.client_urls);
-                }
+                next.client_urls.clone_from(&inner.own.client_urls);
             }
             next
         });
@@ -228,15 +219,4 @@ pub(crate) fn of_cluster(context: &[u8], cluster_id: u64) -> Bytes {
 pub(crate) fn adopted(cluster_id: u64, id: u64, name: &str, peer_urls: Vec<String>) -> Bytes {
     let name = name.to_owned();
     Record { id, name, peer_urls, cluster_id, ..Record::default() }.encode_to_vec().into()
-}
-
-/// Raises the feature level in an encoded record, for the only member of a rebuilt or adopted
-/// cluster.
-pub(crate) fn with_level(context: &[u8], level: u64) -> Bytes {
-    let mut record = Record::decode(context).unwrap_or_default();
-    if record.feature_level < level {
-        (record.feature_level, record.feature_version) =
-            (level, env!("CARGO_PKG_VERSION").to_owned());
-    }
-    record.encode_to_vec().into()
 }

@@ -37,7 +37,9 @@ impl MemberRegistry {
             // A leader may replace the uncommitted entries with a removal.
             status.membership_at.index.min(status.commit_index.next())
         };
-        self.inner_mut().removal.counts_from = Some(counts_from);
+        let mut inner = self.inner_mut();
+        inner.removal.counts_from = Some(counts_from);
+        inner.started_after = status.last.index;
     }
 
     /// Whether this server has applied its removal, and no later membership in the log reverses it.

@@ -8,14 +8,15 @@ use super::*;
 use crate::{state::alarms::Alarms, status::Failure};
 
 /// An arbitrary entry ID.
-pub(super) const AT: EntryId = EntryId { index: Index(7), term: Term(1) };
+const AT: EntryId = EntryId { index: Index(7), term: Term(1) };
 
 /// Applies a member's announcement, which responds to all earlier queries.
-pub(super) fn apply_announcement(registry: &MemberRegistry, id: u64, info: MemberInfo, level: u64) {
+fn apply_announcement(registry: &MemberRegistry, id: u64, info: MemberInfo, level: u64) {
+    let info = MemberInfo { at: AT.index, ..info };
     registry.on_announcement(AT, id, info, LevelStatement::new(level, Index(7), false));
 }
 
-pub(super) fn member(name: &str) -> (String, Vec<String>) {
+fn member(name: &str) -> (String, Vec<String>) {
     (name.to_owned(), vec![format!("http://{name}:2380")])
 }
 
@@ -124,7 +125,7 @@ fn a_restored_cluster_has_the_ids_of_its_restore_and_is_still_new() {
     registry.follow(AT, &genesis);
     assert_eq!(registry.members(), restore.members());
     assert_eq!(registry.ids(), restore.ids());
-    assert!(registry.is_founding());
+    assert_eq!(registry.unrecorded(&registry.members()).len(), 2);
 
     change(&mut genesis, registry.unrecorded(&registry.members()));
     registry.follow(AT, &genesis);
@@ -249,7 +250,7 @@ fn a_member_uses_its_self_reported_name_until_the_log_records_one() {
     assert_eq!((shown.name.as_str(), shown.client_ur_ls.len()), ("c", 1));
 }
 
-pub(super) fn change(membership: &mut Membership, changes: Vec<Change>) {
+fn change(membership: &mut Membership, changes: Vec<Change>) {
     for change in changes {
         let Change::Update { id, address, context } = change else { panic!("{change:?}") };
         let member = membership.members.iter_mut().find(|member| member.id == id).unwrap();
@@ -257,45 +258,90 @@ pub(super) fn change(membership: &mut Membership, changes: Vec<Change>) {
     }
 }
 
+/// Publishes the records, and returns the resulting level.
+fn publish(registry: &MemberRegistry, membership: &mut Membership) -> u64 {
+    let changes = registry.unpublished(&registry.read(membership));
+    change(membership, changes);
+    registry.follow(AT, membership);
+    registry.levels().0
+}
+
+/// The records of a cluster that 0.1.5 has left at level 3.
+fn at_level_3(downgrade_target: &str) -> (MemberRegistry, Membership) {
+    let (registry, mut membership) = founded();
+    for mut member in registry.members() {
+        member.cluster_level.level = 3;
+        downgrade_target.clone_into(&mut member.downgrade_target);
+        change(&mut membership, vec![registry.update(&member)]);
+    }
+    registry.follow(AT, &membership);
+    (registry, membership)
+}
+
 /// The client URLs of a member that is down are still listed, even by a server that has never
 /// received its announcement.
 #[test]
-fn client_urls_are_published_once_all_members_support_the_feature() {
+fn client_urls_are_published() {
     let (registry, mut membership) = founded();
-    change(&mut membership, registry.unrecorded(&registry.members()));
     registry.follow(AT, &membership);
     let urls = |name: &str| vec![format!("http://{name}:2379")];
-    let heard = |name: &str| MemberInfo { client_urls: urls(name), ..MemberInfo::default() };
     registry.set_client_urls(urls("a"));
-    let [a, b] = registry.members().try_into().unwrap();
-    apply_announcement(&registry, a.id, heard("a"), 2);
-    apply_announcement(&registry, b.id, heard("b"), 1);
-    assert!(registry.unpublished(&registry.read(&membership)).is_empty());
-    let Failure(refused) = registry.require(features::CLIENT_URLS).unwrap_err();
-    let text = "etcdserver: not capable: the request requires feature level 2, but the cluster \
-                stays at level 1 until all members are upgraded: b supports level 1";
-    assert_eq!(refused.message(), text);
-
-    apply_announcement(&registry, b.id, heard("b"), 2);
-    let changes = registry.unpublished(&registry.read(&membership));
-    change(&mut membership, changes);
+    publish(&registry, &mut membership);
     let other = MemberRegistry::new(&[member("a"), member("b")], "t", "b", true);
     other.set_client_urls(urls("b"));
     other.follow(AT, &membership);
-    assert!(other.require(features::CLIENT_URLS).is_ok());
-    let shown: Vec<_> = other.list().into_iter().map(|member| member.client_ur_ls).collect();
-    assert_eq!(shown, [urls("a"), urls("b")]);
-    assert!(other.unpublished(&other.read(&membership)).is_empty());
+    publish(&other, &mut membership);
+    registry.follow(AT, &membership);
+    for registry in [registry, other] {
+        let shown: Vec<_> = registry.list().into_iter().map(|member| member.client_ur_ls).collect();
+        assert_eq!(shown, [urls("a"), urls("b")]);
+        assert!(registry.unpublished(&registry.read(&membership)).is_empty());
+    }
 }
 
-/// The server runs an older version, or is limited to a lower level.
+#[test]
+fn neither_a_silent_member_nor_a_downgrade_holds_back_the_lowest_level() {
+    for (registry, mut membership) in [founded(), at_level_3(""), at_level_3("3.5.0")] {
+        registry.follow(AT, &membership);
+        assert_eq!(publish(&registry, &mut membership), features::LEVEL_MIN);
+    }
+}
+
+#[test]
+fn a_pinned_member_holds_back_the_level_only_while_it_is_known_to_run() {
+    let (registry, mut membership) = at_level_3("");
+    assert!(registry.awaits_reports());
+    apply_announcement(&registry, registry.members()[1].id, MemberInfo::default(), 3);
+    assert_eq!(publish(&registry, &mut membership), 3);
+    let Failure(refused) = registry.require(features::LEVEL_MIN).unwrap_err();
+    assert!(refused.message().ends_with("b supports level 3"), "{refused}");
+
+    // After a restart, the announcement is only replayed.
+    registry.inner_mut().started_after = AT.index;
+    assert_eq!(publish(&registry, &mut membership), features::LEVEL_MIN);
+}
+
+#[test]
+fn a_higher_level_needs_all_members_and_no_downgrade() {
+    const NEXT: u64 = features::LEVEL + 1;
+    for (downgrade_target, expected) in [("", NEXT), ("3.5.0", features::LEVEL_MIN)] {
+        let (registry, mut membership) = at_level_3(downgrade_target);
+        registry.inner_mut().levels = FeatureLevels::new(NEXT);
+        registry.follow(AT, &membership);
+        for (member, expected) in registry.members().iter().zip([features::LEVEL_MIN, expected]) {
+            apply_announcement(&registry, member.id, MemberInfo::default(), NEXT);
+            assert_eq!(publish(&registry, &mut membership), expected);
+        }
+    }
+}
+
+/// The server runs an older version.
 #[test]
 fn an_outdated_server_reports_the_required_version() {
     let (registry, mut membership) = founded();
-    registry.limit_level(1);
     registry.follow(AT, &membership);
     assert_eq!(registry.outgrown(), None);
-    let cluster_level = ClusterLevel { level: 2, version: "7.8.9".to_owned() };
+    let cluster_level = ClusterLevel { level: features::LEVEL + 1, version: "7.8.9".to_owned() };
     let raised = Member { cluster_level, ..registry.members().remove(1) };
     change(&mut membership, vec![registry.update(&raised)]);
     registry.follow(AT, &membership);

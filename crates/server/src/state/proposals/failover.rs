@@ -12,7 +12,6 @@ use bytes::Bytes;
 use kontiki::Role;
 
 use crate::{
-    config::features,
     state::{machine::command, service::Service},
     status::{Failure, Refusal},
 };
@@ -44,8 +43,7 @@ impl Service {
     /// Adds a request ID to a command that will be forwarded. If the leader fails before it replies,
     /// this member then recognizes the command in the log.
     pub(crate) fn make_unique(&self, command: Vec<u8>) -> Bytes {
-        if self.soft_state().role == Role::Leader || !self.registry.has_level(features::REQUEST_IDS)
-        {
+        if self.soft_state().role == Role::Leader {
             return command.into();
         }
         let first = self.failover.first_id.get_or_init(|| u128::from_le_bytes(self.env.random()));

@@ -4,15 +4,13 @@
 //! deletion carries its limit, and all members then reach the same result.
 
 use std::{
-    sync::{Arc, Mutex, PoisonError, atomic::Ordering},
+    sync::{Mutex, PoisonError, atomic::Ordering},
     time::Duration,
 };
 
 use kontiki::{Applied, Bytes, ProposeError, Rejection};
-use kontiki_store::{LeaseCommand, StoreCommand};
 
 use crate::{
-    config::features,
     memory::MemoryReport,
     state::{
         machine::{
@@ -22,7 +20,6 @@ use crate::{
         members::Member,
         service::Service,
     },
-    status::{self, Failure, Refusal},
 };
 
 /// With this much to spare, no member is about to become full.
@@ -79,36 +76,10 @@ impl Service {
     pub(super) fn limit_deletion(&self, command: Bytes) -> Bytes {
         if self.memory.smallest_capacity_bytes() == u64::MAX
             || !LogCommand::decode(&command).is_ok_and(|it| it.may_delete_many())
-            || !self.registry.has_level(features::MEMORY_LIMITS)
         {
             return command;
         }
         command::with_deletion_limit(self.memory.deletion_limit(&self.store), &command)
-    }
-
-    /// Whether deletions cannot carry a limit yet, although a large one would not fit.
-    pub(crate) fn may_exceed_memory_without_limit(&self) -> bool {
-        !self.registry.has_level(features::MEMORY_LIMITS)
-            && self.memory.deletion_limit(&self.store).bytes < self.store.deletable_bytes()
-    }
-
-    /// Refuses a deletion that does not fit beside this member's store. Unlike a limit, this misses
-    /// the writes that this member has not applied, and cannot split an expiry.
-    pub(crate) async fn check_deletion(&self, command: &[u8]) -> Result<(), Failure> {
-        let decoded = LogCommand::decode(&Bytes::copy_from_slice(command)).ok();
-        let Some(LogCommand::Store { command, .. }) = decoded else { return Ok(()) };
-        let is_expiry = matches!(command, StoreCommand::Lease(LeaseCommand::Expire { .. }));
-        if is_expiry || !command.may_delete_many() {
-            return Ok(());
-        }
-        let store = Arc::clone(&self.store);
-        let bytes = self.env.run_blocking(move || store.deletion_bytes(&command)).await;
-        let bytes = bytes.ok_or(Refusal::Stopped)?;
-        let bytes_max = self.memory.deletion_limit(&self.store).bytes;
-        if bytes_max < bytes {
-            return Err(status::deletion_too_large(bytes, bytes_max).into());
-        }
-        Ok(())
     }
 
     /// Kubernetes compacts only after it has written `compact_rev_key`. If that write were rejected,
@@ -120,7 +91,6 @@ impl Service {
             self.memory.capacity().queue_bytes() / 2 <= self.memory.growth_bytes_max(&self.store);
         has_room
             && (self.memory.is_full() || self.registry.memory_reports().iter().any(is_full))
-            && self.registry.has_level(features::MEMORY_LIMITS)
             && LogCommand::decode(command).is_ok_and(|it| it.announces_compaction())
             && self.write_window.exemptions.take(self.env.now())
     }

@@ -7,7 +7,6 @@ use kontiki::Role;
 use super::{TICK_INTERVAL, Uploader};
 use crate::{
     archive::format::millis,
-    config::features,
     state::archive::{
         Marks,
         clock::{ClockRecord, ClusterClock, Opinion, Poll, Reading},
@@ -76,24 +75,17 @@ impl Uploader {
         members.iter().filter(|it| !it.is_witness).count().saturating_sub(1)
     }
 
-    /// The number of members that can answer a poll.
-    fn peer_count(&self) -> usize {
-        let can_ask = self.service.registry.has_level(features::ARCHIVE_TIMES);
-        if can_ask { self.other_count() } else { 0 }
-    }
-
     /// Keeps the clock decided while this member is the leader.
     pub(super) async fn poll_clocks(&self) -> Infallible {
         let env = &self.service.env;
         let mut was_wrong = false;
         loop {
-            let peers = self.peer_count();
+            let peers = self.other_count();
             let mut opinions = Vec::new();
             if 0 < peers {
                 env.timeout(POLL_TIMEOUT, self.collect_opinions(peers, &mut opinions)).await;
             }
-            // Members that cannot be asked yet confirm this clock no more than silent ones do.
-            let poll = Poll { has_peers: 0 < self.other_count(), opinions: &opinions };
+            let poll = Poll { has_peers: 0 < peers, opinions: &opinions };
             let clock = {
                 let mut clock = self.tracker.clock();
                 clock.decide(poll, env.now(), self.random());
@@ -110,7 +102,9 @@ impl Uploader {
             }
             was_wrong = is_wrong;
             let due = env.now() + if is_disputed { DISPUTE_INTERVAL } else { POLL_INTERVAL };
-            while env.now() < due && self.tracker.clock().is_decided() && peers == self.peer_count()
+            while env.now() < due
+                && self.tracker.clock().is_decided()
+                && peers == self.other_count()
             {
                 env.sleep(TICK_INTERVAL).await;
             }
@@ -177,7 +171,7 @@ impl Uploader {
             service.env.sleep(TICK_INTERVAL).await;
             let is_due =
                 next_at <= service.env.now() || self.tracker.is_stopping.load(Ordering::Relaxed);
-            if !is_due || !service.registry.has_level(features::ARCHIVE_TIMES) {
+            if !is_due {
                 continue;
             }
             let added = self.tracker.due_marks(marked, &self.decided_clock().await);

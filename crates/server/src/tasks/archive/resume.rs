@@ -9,7 +9,6 @@ use crate::{
         format::{Object, Segment, timeline_name},
         origin::{Kind, Origin},
     },
-    config::features,
     state::archive::{Intent, Intents, Lineage},
     status::{self, Failure},
 };
@@ -25,7 +24,6 @@ impl Uploader {
     /// if the timeline is new.
     pub(super) async fn resume(&self) -> Result<(Intent, Segment), UploadError> {
         let service = &self.service;
-        service.wait_for_level(features::ARCHIVE).await?;
         // A full destination rejects the probe, but its timeline must continue for retention to run.
         let probe = self.probe().await;
         self.decided_clock().await;

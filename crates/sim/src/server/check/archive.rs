@@ -9,7 +9,7 @@ use crate::world::Checked;
 
 impl State {
     pub(crate) fn can_be_archived(&self) -> bool {
-        self.has_guards && !self.is_importing
+        !self.is_importing
     }
 }
 

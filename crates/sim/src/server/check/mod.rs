@@ -21,7 +21,7 @@ use kontiki::{Batch, Command, StateMachine as _};
 use kontiki_raft::{Bytes, Entry, EntryId, Index, Membership, NodeId, Payload};
 use kontiki_server::{
     proto::mvccpb::KeyValue,
-    simulation::{GUARDS_LEVEL, Machine, Reply},
+    simulation::{Machine, Reply},
 };
 use kontiki_store::{Outcome, RangeRequest, Response, Store, StoredEvent};
 
@@ -49,7 +49,6 @@ pub(crate) struct State {
     pub(super) revision: i64,
     pub(super) leases: BTreeSet<i64>,
     keys: Rc<Keys>,
-    pub(super) has_guards: bool,
     is_importing: bool,
     /// The number of import steps that were applied.
     import_version: u64,
@@ -217,7 +216,7 @@ impl Model {
         let restriction = match &applied {
             Some((Proposal { rpc: Some(rpc), .. }, Reply::Store(Ok(_)))) => {
                 match self.rpcs[*rpc].intent {
-                    // The first step may convert the users of an older feature level beforehand.
+                    // The first step may convert the users of a restored backup beforehand.
                     Intent::Restrict(Restriction::Import, _) if !is_import_step => None,
                     Intent::Restrict(restriction, is_set) => Some((restriction, is_set)),
                     _ => None,
@@ -237,7 +236,6 @@ impl Model {
         }
         let leases = self.store.leases();
         next.leases = leases.iter().map(|lease| lease.id).collect();
-        next.has_guards = self.machine.has_level(GUARDS_LEVEL);
         next.hash = hash_of(&self.store);
         match applied {
             Some((_, Reply::Stale)) => self.coverage.count(Covered::StaleCommand),
@@ -352,23 +350,16 @@ impl Model {
             Intent::Acquire(_) if changes.iter().all(|kv| kv.version == 0) => return Ok(()),
             // A login only ever writes the signing key.
             Intent::Login => return Ok(()),
-            Intent::Edit(_) if lost_race => return Ok(()),
             Intent::Edit(edit) => {
                 Rc::make_mut(&mut next.auth).apply(edit);
                 self.coverage.count(Covered::AuthChange);
             }
             _ => self.coverage.count(Covered::Write),
         }
-        if self.since(rpc.committed)[0].has_guards || matches!(rpc.intent, Intent::Edit(_)) {
-            let auth = &self.current().auth;
-            let may_write =
-                |kv: &KeyValue| auth.allows(&rpc.principal, &Intent::Write(kv.key.clone()));
-            if !auth.allows(&rpc.principal, &rpc.intent) || !changes.iter().all(may_write) {
-                return Err(self.violation(id, "a write was applied without permission"));
-            }
-        } else {
-            // Older feature levels only promise permission at some point during the request.
-            self.check_authorized(id, rpc.committed)?;
+        let auth = &self.current().auth;
+        let may_write = |kv: &KeyValue| auth.allows(&rpc.principal, &Intent::Write(kv.key.clone()));
+        if !auth.allows(&rpc.principal, &rpc.intent) || !changes.iter().all(may_write) {
+            return Err(self.violation(id, "a write was applied without permission"));
         }
         // The lock and election services compare first, and try again if the key has changed.
         let is_void = lost_race && changes.is_empty() && rpc.method != "Txn";

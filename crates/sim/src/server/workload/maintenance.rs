@@ -33,8 +33,7 @@ pub(crate) async fn import(client: Client) {
 
 async fn import_once(client: &Client) -> Result<(), Status> {
     let found = get(client, client.any_member()).await?;
-    let (state, may_replace_all) =
-        (found.state.unwrap_or_default(), found.accepts_follows_deletion);
+    let state = found.state.unwrap_or_default();
     if state.importer == 0 {
         let all = Bytes::from_static(b"\0");
         let delete = pb::DeleteRangeRequest { key: all.clone(), range_end: all, prev_kv: false };
@@ -48,11 +47,11 @@ async fn import_once(client: &Client) -> Result<(), Status> {
         return Ok(());
     }
     send(client, ImportAction::Begin, &mut step).await?;
-    let (events, expected) = history(client, lease, may_replace_all);
+    let (events, expected) = history(client, lease);
     let set_events = |step: &mut ImportRequest, range: Range<usize>| {
         step.events = events[range.clone()].to_vec();
         let flags = range.map(|at| follows_deletion(&events[..at], &events[at]));
-        step.follows_deletion = flags.filter(|_| may_replace_all).collect();
+        step.follows_deletion = flags.collect();
     };
     let mut rest = &events[..];
     while !rest.is_empty() {
@@ -105,13 +104,9 @@ fn follows_deletion(earlier: &[KeyValue], event: &KeyValue) -> bool {
         .any(|it| it.version == 0 && (it.mod_revision, &it.key) == (event.mod_revision, &event.key))
 }
 
-/// Returns random events, and the keys that they leave. With `may_replace_all`, a revision can delete
-/// a key, put it, and delete it again.
-fn history(
-    client: &Client,
-    lease: i64,
-    may_replace_all: bool,
-) -> (Vec<KeyValue>, BTreeMap<Bytes, KeyValue>) {
+/// Returns random events, and the keys that they leave. A revision can delete a key, put it, and
+/// delete it again.
+fn history(client: &Client, lease: i64) -> (Vec<KeyValue>, BTreeMap<Bytes, KeyValue>) {
     let (mut events, mut keys, mut revision) = (Vec::new(), BTreeMap::<Bytes, KeyValue>::new(), 1);
     for _ in 0..=client.below(8) {
         revision += client.pick(&[1, 1, 2, 5]);
@@ -120,7 +115,7 @@ fn history(
                 KeyValue { key: key.into(), mod_revision: revision, ..KeyValue::default() };
             let mut previous = keys.remove(&event.key);
             let tombstone = event.clone();
-            if may_replace_all && client.percent(20) && previous.take().is_some() {
+            if client.percent(20) && previous.take().is_some() {
                 events.push(tombstone.clone());
             } else if client.percent(25) {
                 events.push(tombstone);
@@ -131,7 +126,7 @@ fn history(
             (event.value, event.lease) =
                 (client.nonce().to_string().into(), client.pick(&[0, lease]));
             events.push(event.clone());
-            if may_replace_all && client.percent(15) {
+            if client.percent(15) {
                 events.push(tombstone);
             } else {
                 keys.insert(event.key.clone(), event);

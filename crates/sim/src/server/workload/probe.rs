@@ -34,7 +34,7 @@ pub(crate) async fn probe(client: Client, member: NodeId) {
 
 async fn use_every_service(client: &Client, member: NodeId) -> Result<(), Status> {
     client.use_root_certificate();
-    if client.cluster.parameters.is_maintenance && client.model().current().has_guards {
+    if client.cluster.parameters.is_maintenance {
         maintenance::lift_restrictions(client, member).await?;
     }
     while !client.model().current().auth.is_enabled
