@@ -29,7 +29,7 @@ import { ApiError, messageOf } from './api.js';
  * @property {boolean} [is_degraded] whether this leader needs the witness to commit
  * @property {boolean} [is_single_copy]
  * @property {number[]} [awaited] the nodes of which one must return for an election
- * @property {Health | null} [health] absent in older versions, and null just after a start
+ * @property {Health | null} health null just after a start
  * @property {Listed[]} members
  * @property {Peer[]} peers
  */

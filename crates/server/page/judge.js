@@ -97,7 +97,6 @@ export function judge(cluster) {
   const leader = members.find((member) => member.listed.node === leaderNode && !isAway(member.state)) ?? null;
   const unknown = voters.filter((member) => member.state === 'unknown').map((it) => it.listed.name);
   const isBlind = !lines.length;
-  // Only the leader can assess every member, including one of an older version.
   const health = leading?.health;
   const tolerated = health?.tolerated ?? null;
   const limiting = members.find((member) => member.listed.node === health?.limit?.node);

@@ -160,10 +160,7 @@ pub(super) fn voter_problems(registry: &MemberRegistry, health: &Health) -> Opti
     let found: Vec<_> =
         voters.filter_map(|member| Some((member.id, *member.problems.first()?))).collect();
     let is_explained = found.iter().any(|(_, cause)| {
-        !matches!(
-            cause,
-            Problem::Unreachable | Problem::NoReports | Problem::LogBehind | Problem::StateBehind
-        )
+        !matches!(cause, Problem::Unreachable | Problem::LogBehind | Problem::StateBehind)
     });
     let describe = |&(id, cause): &(NodeId, Problem)| {
         format!("{} {}", registry.name_of(id), problem(registry, id, cause).description)

@@ -14,7 +14,7 @@ pub struct HealthResponse {
     #[prost(uint64, tag = "2")]
     pub leader: u64,
     /// How many more voters may fail now, or -1 if there is no usable quorum. It is absent if the
-    /// server cannot assess a voter that runs an older version.
+    /// server cannot assess a voter.
     #[prost(sint64, optional, tag = "3")]
     pub tolerated_failures: Option<i64>,
     /// How many voters may fail if all members are healthy.
@@ -67,7 +67,7 @@ pub struct MemberHealth {
     /// The member's problems, with the most serious one first.
     #[prost(message, repeated, tag = "7")]
     pub problems: Vec<HealthProblem>,
-    /// Whether the member runs an older version, and the leader has judged it only by its replies.
+    /// Whether the member has sent no reports, and the leader has judged it only by its replies.
     #[prost(bool, tag = "8")]
     pub is_partly_known: bool,
     /// Why the member is much slower than its peers: `slow_disk` or `slow_links`. This does not limit
@@ -102,11 +102,5 @@ impl HealthProblem {
     #[must_use]
     pub fn is_disk_full(&self) -> bool {
         self.name == kontiki::Problem::DiskFull.name()
-    }
-
-    /// Returns whether the member merely runs a version that sends no health reports.
-    #[must_use]
-    pub fn is_unassessed(&self) -> bool {
-        self.name == kontiki::Problem::NoReports.name()
     }
 }

@@ -11,7 +11,6 @@ use kontiki_store::Fatal;
 
 use super::resume::Resumption;
 use crate::{
-    proto::etcdserverpb::{AlarmMember, AlarmType},
     state::service::Service,
     storage::repair::{self, Repair, Source},
 };
@@ -136,7 +135,7 @@ fn search_peers(service: &Service, status: &Status, health: &Health) -> Search {
         |it: &&MemberHealth| it.id != status.identity.id && !status.membership.is_witness(it.id);
     let mut reasons = Vec::new();
     for peer in health.members.iter().filter(is_data_peer) {
-        let Some(objection) = objection(service, status, peer) else {
+        let Some(objection) = objection(status, peer) else {
             return Search::Found(Source::Peer);
         };
         reasons.push(format!("{} {objection}", service.registry.name_of(peer.id)));
@@ -145,7 +144,7 @@ fn search_peers(service: &Service, status: &Status, health: &Health) -> Search {
 }
 
 /// Returns why the repair cannot rely on `peer`.
-fn objection(service: &Service, status: &Status, peer: &MemberHealth) -> Option<String> {
+fn objection(status: &Status, peer: &MemberHealth) -> Option<String> {
     if !peer.is_voter {
         return Some("is not a voter".to_owned());
     }
@@ -153,13 +152,6 @@ fn objection(service: &Service, status: &Status, peer: &MemberHealth) -> Option<
         // It would need a snapshot, which the corrupt store cannot supply.
         let is_behind = peer.applied.is_some_and(|applied| applied < status.log_start.index);
         return is_behind.then(|| Problem::LogBehind.to_string());
-    }
-    // A leader of an older version sends no reports, but raises an alarm while it lacks its store.
-    if peer.problems == [Problem::NoReports] && status.soft_state.leader == Some(peer.id) {
-        let me = service.registry.me().id;
-        let is_corrupt = |it: &AlarmMember| it.member_id != me && it.alarm() == AlarmType::Corrupt;
-        let has_alarm = service.registry.alarms().iter().any(is_corrupt);
-        return has_alarm.then(|| "may have corrupt data".to_owned());
     }
     Some(peer.problems.first().map_or_else(|| "does not serve".to_owned(), Problem::to_string))
 }

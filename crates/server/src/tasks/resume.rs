@@ -5,7 +5,7 @@
 //! Once the data fits, it takes a fresh snapshot, because replaying the log would repeat the peak.
 //!
 //! The outdated store stays until that snapshot is durable. If the disk cannot hold both, the store is
-//! deleted first, by one member at a time. A member of release 0.1.3 does not wait for its turn.
+//! deleted first, by one member at a time.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -73,8 +73,7 @@ impl Resumption {
             service.signals.wants_turn.store(false, Ordering::Relaxed);
             return Ok(None);
         }
-        let snapshot_bytes = answer.disk_bytes.unwrap_or_else(|| service.store.size_bytes());
-        let needed = snapshot_bytes.saturating_add(snapshot_bytes / HEADROOM_DIVISOR);
+        let needed = answer.disk_bytes.saturating_add(answer.disk_bytes / HEADROOM_DIVISOR);
         let lacks_space = service.reserve.free_bytes().is_some_and(|free| free < needed);
         if lacks_space && service.store.applied().0 != 0 {
             if !self.has_turn(service, has_asked_for_turn) {

@@ -28,8 +28,7 @@ pub(crate) struct DataSize {
     /// The peer had applied at least this entry.
     pub(crate) applied: Index,
     pub(crate) bytes: u64,
-    /// Release 0.1.3 does not report it.
-    pub(crate) disk_bytes: Option<u64>,
+    pub(crate) disk_bytes: u64,
 }
 
 impl MemberRegistry {
@@ -127,7 +126,7 @@ impl MemberRegistry {
             Some(DataSize {
                 applied: info.answers,
                 bytes: info.memory.data_bytes?,
-                disk_bytes: info.memory.disk_bytes,
+                disk_bytes: info.memory.disk_bytes?,
             })
         };
         infos.filter_map(size).max()
