@@ -58,6 +58,9 @@ mod telemetry;
 
 pub use api::http::page;
 pub use audit::{AuditLog, AuditOptions, AuditWriter};
+/// For the command line. It is not a stable API.
+#[doc(hidden)]
+pub use config::Url;
 pub use config::{
     ConfigError, ServerConfig,
     faults::Faults,

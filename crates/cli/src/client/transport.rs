@@ -8,7 +8,7 @@ use std::{
 
 use clap::{ArgAction, Args};
 use http::{Uri, uri::Authority};
-use kontiki_server::{proto::etcdserverpb as pb, status::Refusal};
+use kontiki_server::{Url, proto::etcdserverpb as pb, status::Refusal};
 use tokio::{
     net::TcpStream,
     time::{self, Instant},
@@ -59,7 +59,8 @@ pub(crate) struct TransportArgs {
 impl TransportArgs {
     /// Adds `https` to an endpoint without a scheme, if that is requested.
     fn secured(&self, endpoint: &str) -> String {
-        let is_secured = self.insecure_transport == Some(false) && !endpoint.contains("://");
+        let is_secured =
+            self.insecure_transport == Some(false) && Url::parse(endpoint).scheme().is_none();
         if is_secured { format!("https://{endpoint}") } else { endpoint.to_owned() }
     }
 }
@@ -233,10 +234,13 @@ pub(crate) fn is_denial(failure: &Failure) -> bool {
 
 /// Parses an endpoint, given as `host:port` or as a URL.
 pub(super) fn locate(endpoint: &str, tls: &TlsArgs) -> Result<Uri, Failure> {
-    let (scheme, address) = match endpoint.split_once("://") {
-        None => (if tls.is_given() { "https" } else { "http" }, endpoint),
-        Some((scheme @ ("http" | "https"), address)) => (scheme, address),
-        Some((scheme, _)) => {
+    let url = Url::parse(endpoint);
+    let address = url.authority();
+    let scheme = match url.scheme() {
+        None if tls.is_given() => "https",
+        None => "http",
+        Some(scheme @ ("http" | "https")) => scheme,
+        Some(scheme) => {
             return Err(Failure::usage(format!(
                 "--endpoints {endpoint}: `{scheme}` is not supported; use http, https, unix or unixs"
             )));
@@ -252,9 +256,7 @@ pub(super) fn locate(endpoint: &str, tls: &TlsArgs) -> Result<Uri, Failure> {
     let authority = uri.authority().map_or("", Authority::as_str);
     match uri.port() {
         None if uri.host() != Some(authority) => Err(bad(&"invalid port")),
-        None if !endpoint.contains("://") => {
-            parse(format!("{scheme}://{authority}:{DEFAULT_PORT}"))
-        }
+        None if url.scheme().is_none() => parse(format!("{scheme}://{authority}:{DEFAULT_PORT}")),
         _ => Ok(uri),
     }
 }
@@ -294,10 +296,11 @@ async fn connect_with(
     tls: &TlsArgs,
     transport: &TransportArgs,
 ) -> Result<Connection, Failure> {
-    let (uri, route) = match endpoint.split_once("://") {
-        Some(("unix", path)) => (Uri::from_static("http://localhost"), Route::Unix(path.into())),
-        Some(("unixs", path)) => (Uri::from_static("https://localhost"), Route::Unix(path.into())),
-        _ => (locate(endpoint, tls)?, Route::Host),
+    let url = Url::parse(endpoint);
+    let origin = if url.is_tls() { "https://localhost" } else { "http://localhost" };
+    let (uri, route) = match url.socket_path() {
+        Some(path) => (Uri::from_static(origin), Route::Unix(path.into())),
+        None => (locate(endpoint, tls)?, Route::Host),
     };
     open_channel(Target { endpoint, uri, route }, dial_timeout, tls, transport).await
 }

@@ -3,16 +3,18 @@
 use std::io;
 
 use clap::{Args, Subcommand};
-use http::Uri;
-use kontiki_server::proto::{
-    etcdserverpb::{
-        Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
-        MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest,
-        StatusRequest,
-    },
-    kontikipb::{MemberReplaceRequest, RedundancyResponse},
-};
 use kontiki_server::status::Refusal;
+use kontiki_server::{
+    Url,
+    proto::{
+        etcdserverpb::{
+            Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
+            MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest,
+            StatusRequest,
+        },
+        kontikipb::{MemberReplaceRequest, RedundancyResponse},
+    },
+};
 
 use super::{status::status_of, witness};
 use crate::{
@@ -472,12 +474,12 @@ fn client_urls(list: &MemberListResponse, gone: Option<&Member>, urls: &[String]
     }
     let has_tls = list.members.iter().any(|member| uses_tls(&member.client_ur_ls));
     let scheme = if has_tls { "https" } else { "http" };
-    let url = urls.first().and_then(|url| url.parse::<Uri>().ok());
-    vec![format!("{scheme}://{}:2379", url.as_ref().and_then(Uri::host).unwrap_or("HOST"))]
+    let host = urls.first().and_then(|url| Url::parse(url).host());
+    vec![format!("{scheme}://{}:2379", host.unwrap_or("HOST"))]
 }
 
 fn uses_tls(urls: &[String]) -> bool {
-    urls.iter().any(|url| url.starts_with("https://"))
+    urls.iter().any(|url| Url::parse(url).scheme() == Some("https"))
 }
 
 /// Finds the leader and requests a leadership transfer.

@@ -23,6 +23,7 @@ use std::{
 };
 
 use clap::Args;
+use kontiki_server::Url;
 use tokio::{
     net::UnixStream,
     process::Command,
@@ -207,7 +208,7 @@ fn open(url: &str, screen: &mut Screen) -> io::Result<()> {
 /// Connects to a server that `dev` has started. Its endpoint has a scheme only with `--tls`.
 async fn connect(endpoint: &str, dial_timeout: Duration) -> Result<Connection, Failure> {
     let plain = format!("http://{endpoint}");
-    let url = if endpoint.contains("://") { endpoint } else { &plain };
+    let url = if Url::parse(endpoint).scheme().is_some() { endpoint } else { &plain };
     client::connect(url, dial_timeout, &TlsArgs::unverified()).await
 }
 

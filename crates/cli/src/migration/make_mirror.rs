@@ -3,7 +3,7 @@
 use std::{io, path::PathBuf, pin::pin, rc::Rc, time::Duration};
 
 use clap::{ArgAction, Args, value_parser};
-use kontiki_server::proto::etcdserverpb as pb;
+use kontiki_server::{Url, proto::etcdserverpb as pb};
 use tokio::{
     signal::unix::{SignalKind, signal},
     task::LocalSet,
@@ -86,7 +86,8 @@ pub(crate) struct MakeMirrorArgs {
 
 impl MakeMirrorArgs {
     fn destination(&self, client: &ClientArgs) -> ClientArgs {
-        let needs_scheme = !self.dest_insecure_transport && !self.destination.contains("://");
+        let needs_scheme =
+            !self.dest_insecure_transport && Url::parse(&self.destination).scheme().is_none();
         let scheme = if needs_scheme { "https://" } else { "" };
         client.for_cluster(
             vec![format!("{scheme}{}", self.destination)],

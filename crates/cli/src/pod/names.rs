@@ -2,6 +2,8 @@
 
 use std::net::IpAddr;
 
+use kontiki_server::Url;
+
 use super::plan::Slot;
 use crate::failure::Failure;
 
@@ -127,8 +129,9 @@ impl Names {
 
 /// The domain of a `host:port`, or the host if it has none.
 pub(super) fn domain_of(address: &str) -> &str {
-    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-    let is_ip = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
+    let url = Url::parse(address);
+    let host = url.host().unwrap_or(address);
+    let is_ip = url.bare_host().is_some_and(|host| host.parse::<IpAddr>().is_ok());
     host.split_once('.').filter(|_| !is_ip).map_or(host, |(_, domain)| domain)
 }
 
@@ -142,11 +145,10 @@ fn split_pod(pod: &str, is_witness: bool) -> Option<(&str, Slot)> {
 
 /// Splits a URL into the first label of its host, and the rest.
 fn split_url(url: &str) -> Option<(&str, Pattern)> {
-    let (scheme, address) = url.split_once("://")?;
-    let (host, rest) = address.split_once('.')?;
-    let (domain, port) = rest.trim_end_matches('/').rsplit_once(':')?;
-    let port = port.parse().ok()?;
-    Some((host, Pattern { scheme: scheme.to_owned(), domain: domain.to_owned(), port }))
+    let url = Url::parse(url);
+    let (label, domain) = url.host()?.split_once('.')?;
+    let scheme = url.scheme()?.to_owned();
+    Some((label, Pattern { scheme, domain: domain.to_owned(), port: url.port()? }))
 }
 
 #[cfg(test)]

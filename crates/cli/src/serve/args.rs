@@ -3,7 +3,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use clap::{ArgAction, Args, ValueEnum};
-use kontiki_server::{ServerConfig, ServerOptions, page::WebPage};
+use kontiki_server::{ServerConfig, ServerOptions, Url, page::WebPage};
 use tracing::level_filters::LevelFilter;
 
 use tracing_appender::non_blocking::WorkerGuard;
@@ -614,8 +614,8 @@ fn web_page(text: &str) -> Result<WebPage, String> {
 /// Parses an origin. Rejects forms that a browser never sends, because they would never match.
 fn origin(text: &str) -> Result<String, String> {
     let text = text.trim().trim_end_matches('/');
-    let rest = text.split_once("://").map(|(_, rest)| rest);
-    let is_origin = rest.is_some_and(|rest| !rest.is_empty() && !rest.contains('/'));
+    let url = Url::parse(text);
+    let is_origin = url.scheme().is_some() && url.host().is_some();
     let refused =
         || "expected SCHEME://HOST[:PORT], such as https://dashboard.example, or *".to_owned();
     if text == "*" || is_origin { Ok(text.to_owned()) } else { Err(refused()) }

@@ -293,7 +293,7 @@ fn find_member(members: &[Member], id: u64) -> Result<&Member, Failure> {
 
 /// Validates and canonicalizes peer URLs. As in etcd, all malformed lists get the same error.
 fn checked_urls(urls: &[String]) -> Result<Vec<String>, Failure> {
-    let are_urls = urls.iter().all(|url| config::host_and_port(url).is_ok());
+    let are_urls = urls.iter().all(|url| config::Url::parse(url).tcp_address().is_ok());
     let distinct: BTreeSet<&String> = urls.iter().collect();
     if urls.is_empty() || !are_urls || distinct.len() != urls.len() {
         return Err(Refusal::InvalidMemberUrls.into());

@@ -8,8 +8,11 @@ pub(crate) mod member_names;
 pub(crate) mod options;
 pub(crate) mod reloader;
 pub(crate) mod settings;
+mod url;
 
 use std::{collections::BTreeSet, fmt, path::PathBuf, time::Duration};
+
+pub use self::url::Url;
 
 const MIB: usize = 1 << 20;
 
@@ -209,7 +212,7 @@ impl ServerConfig {
             return Err(ConfigError::new("listen-client-urls", "must not be empty"));
         }
         let (tls, plain): (Vec<String>, Vec<String>) =
-            self.listen_client_urls.iter().cloned().partition(|url| is_https(url));
+            self.listen_client_urls.iter().cloned().partition(|url| Url::parse(url).is_tls());
         let listen_clients = addresses_or_none("listen-client-urls", &plain)?;
         let listen_clients_tls = addresses_or_none("listen-client-urls", &tls)?;
         addresses_or_none("advertise-client-urls", &self.advertise_client_urls)?;
@@ -227,9 +230,10 @@ impl ServerConfig {
         let listed = members.iter().find(|(name, _)| *name == self.name);
         let (bootstrap_mode, listed) = if is_known {
             let others = members.iter().filter(|(name, _)| *name != self.name);
-            let others =
-                others.flat_map(|(_, urls)| urls).filter_map(|url| host_and_port(url).ok());
-            (BootstrapMode::Known { others: others.collect() }, None)
+            let others = others
+                .flat_map(|(_, urls)| urls)
+                .filter_map(|url| Url::parse(url).tcp_address().ok());
+            (BootstrapMode::Known { others: others.map(str::to_owned).collect() }, None)
         } else {
             let listed =
                 listed.map(|(_, urls)| checked_address("initial-cluster", urls)).transpose()?;
@@ -255,12 +259,14 @@ impl ServerConfig {
         let flag = "listen-peer-urls";
         let all = tcp_addresses(flag, &self.listen_peer_urls)?;
         let urls = self.listen_peer_urls.iter().filter(|url| !url.trim().is_empty());
-        if urls.clone().any(|url| is_https(url)) && !urls.clone().all(|url| is_https(url)) {
+        if urls.clone().any(|url| Url::parse(url).is_tls())
+            && !urls.clone().all(|url| Url::parse(url).is_tls())
+        {
             return Err(ConfigError::new(flag, "must be either all http:// or all https://"));
         }
         let mut addresses: Vec<String> = Vec::new();
         for address in &all {
-            let port = address.rsplit(':').next().unwrap_or_default();
+            let port = Url::parse(address).port().unwrap_or_default();
             let wildcards = ["0.0.0.0", "[::]"].map(|host| format!("{host}:{port}"));
             let address = all.iter().find(|it| wildcards.contains(it)).unwrap_or(address);
             if !addresses.contains(address) {
@@ -397,11 +403,11 @@ pub(crate) const fn flag_at_fault(error: &kontiki::StartError) -> &'static str {
     }
 }
 
-/// A member's address in the Raft membership: the `host:port` of each valid peer URL, sorted and
-/// separated by commas.
+/// A member's address in the Raft membership: the `host:port` of each HTTP URL, sorted and separated
+/// by commas. It validates nothing, so that the address of a stored member never changes.
 pub(crate) fn raft_address(urls: &[String]) -> String {
-    let addresses: BTreeSet<String> =
-        urls.iter().filter_map(|url| host_and_port(url).ok()).collect();
+    let urls = urls.iter().map(|url| Url::parse(url)).filter(|url| url.is_http());
+    let addresses: BTreeSet<&str> = urls.map(Url::authority).collect();
     Vec::from_iter(addresses).join(",")
 }
 
@@ -411,8 +417,8 @@ pub(crate) fn alternatives(address: &str) -> impl Iterator<Item = &str> {
 }
 
 /// The sorted ports, one for each alternative.
-fn ports(address: &str) -> Vec<&str> {
-    let mut ports: Vec<_> = alternatives(address).filter_map(|at| at.rsplit(':').next()).collect();
+fn ports(address: &str) -> Vec<u16> {
+    let mut ports: Vec<_> = alternatives(address).filter_map(|at| Url::parse(at).port()).collect();
     ports.sort_unstable();
     ports
 }
@@ -424,7 +430,7 @@ fn checked_address(flag: &'static str, urls: &[String]) -> Result<String, Config
 
 /// Parses a list of TCP URLs that must not be empty.
 fn tcp_addresses(flag: &'static str, urls: &[String]) -> Result<Vec<String>, ConfigError> {
-    let addresses = parse_each(flag, urls, host_and_port)?;
+    let addresses = parse_each(flag, urls, |url| url.tcp_address().map(str::to_owned))?;
     if addresses.is_empty() {
         return Err(ConfigError::new(flag, "must not be empty"));
     }
@@ -433,20 +439,21 @@ fn tcp_addresses(flag: &'static str, urls: &[String]) -> Result<Vec<String>, Con
 
 /// Parses client URLs, which may name Unix sockets.
 fn addresses_or_none(flag: &'static str, urls: &[String]) -> Result<Vec<String>, ConfigError> {
-    parse_each(flag, urls, |url| match url.trim().split_once("://") {
-        Some(("unix" | "unixs", "")) => Err("must include the path of the socket"),
-        Some(("unix" | "unixs", path)) => Ok(format!("{UNIX_PREFIX}{path}")),
-        _ => host_and_port(url),
+    parse_each(flag, urls, |url| match url.socket_path() {
+        Some("") => Err("must include the path of the socket"),
+        Some(path) => Ok(format!("{UNIX_PREFIX}{path}")),
+        None => url.tcp_address().map(str::to_owned),
     })
 }
 
 fn parse_each(
     flag: &'static str,
     urls: &[String],
-    parse: fn(&str) -> Result<String, &'static str>,
+    parse: fn(Url<'_>) -> Result<String, &'static str>,
 ) -> Result<Vec<String>, ConfigError> {
-    let address =
-        |url: &String| parse(url).map_err(|why| ConfigError::new(flag, format!("{url:?} {why}")));
+    let address = |url: &String| {
+        parse(Url::parse(url)).map_err(|why| ConfigError::new(flag, format!("{url:?} {why}")))
+    };
     // Ignore empty items left by extra commas.
     let urls = urls.iter().filter(|url| !url.trim().is_empty());
     let mut addresses: Vec<String> = urls.map(address).collect::<Result<_, _>>()?;
@@ -463,36 +470,6 @@ pub(crate) fn metrics_addresses(urls: &[String]) -> Result<Vec<String>, ConfigEr
 /// Parses `--listen-client-http-urls`, which may be empty.
 pub(crate) fn http_addresses(urls: &[String]) -> Result<Vec<String>, ConfigError> {
     addresses_or_none("listen-client-http-urls", urls)
-}
-
-/// Whether a URL requires TLS.
-pub(crate) fn is_https(url: &str) -> bool {
-    matches!(url.trim().split_once("://"), Some(("https" | "unixs", _)))
-}
-
-/// The `host:port` of a URL without a path.
-pub(crate) fn host_and_port(url: &str) -> Result<String, &'static str> {
-    let Some((scheme, rest)) = url.trim().split_once("://") else {
-        return Err("is missing the http:// or https:// scheme");
-    };
-    match scheme {
-        "http" | "https" => {}
-        "unix" | "unixs" => return Err("is a Unix socket, which is supported only for clients"),
-        _ => return Err("must begin with http:// or https://"),
-    }
-    let authority = rest.strip_suffix('/').unwrap_or(rest);
-    if authority.contains(['/', '?', '#', '@']) {
-        return Err("must not contain a path, query, fragment or credentials");
-    }
-    if authority.contains(',') {
-        return Err("must not contain a comma");
-    }
-    match authority.rsplit_once(':') {
-        Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => {
-            Ok(authority.to_owned())
-        }
-        _ => Err("must include a host and a port"),
-    }
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use kontiki::ReadMode;
 use kontiki_tls::TlsOptions;
 
 use super::{
-    ServerConfig, is_https,
+    ServerConfig, Url,
     options::{Password, ServerOptions, WebPage},
 };
 use crate::memory::{self, detection::Available};
@@ -91,7 +91,7 @@ pub(crate) struct MemberTls {
 impl MemberTls {
     fn new(config: &ServerConfig, options: &ServerOptions) -> Self {
         let mut urls = config.listen_client_urls.iter().chain(&options.listen_client_http_urls);
-        let is_enabled = urls.any(|url| is_https(url));
+        let is_enabled = urls.any(|url| Url::parse(url).is_tls());
         let has_certificate = options.client_tls.cert_file.is_some();
         Self {
             is_enabled,

@@ -15,7 +15,7 @@ use kontiki_tls::{Connectors, Tls};
 
 use crate::{
     ServerConfig,
-    config::{alternatives, host_and_port, is_https},
+    config::{Url, alternatives},
 };
 
 /// Which peers have `https://` URLs. The Raft membership has addresses without schemes.
@@ -29,7 +29,7 @@ pub(crate) struct PeerSchemes {
 
 impl PeerSchemes {
     pub(crate) fn of(config: &ServerConfig) -> Self {
-        let has_https = |urls: &[String]| urls.iter().any(|url| is_https(url));
+        let has_https = |urls: &[String]| urls.iter().any(|url| Url::parse(url).is_tls());
         let members = config.members().unwrap_or_default();
         let own = members.iter().find(|(name, _)| *name == config.name);
         let is_listed_https = own.map(|(_, urls)| has_https(urls));
@@ -40,7 +40,9 @@ impl PeerSchemes {
         // Operators rarely update the list when they change the scheme of a running cluster.
         let is_current = is_listed_https != Some(!is_own_https);
         let urls = members.iter().filter(|_| is_current).flat_map(|(_, urls)| urls);
-        let listed = urls.filter_map(|url| Some((host_and_port(url).ok()?, is_https(url))));
+        let listed = urls
+            .map(|url| Url::parse(url))
+            .filter_map(|url| Some((url.tcp_address().ok()?.to_owned(), url.is_tls())));
         Self { listed: listed.collect(), is_own_https }
     }
 

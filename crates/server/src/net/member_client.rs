@@ -17,7 +17,7 @@ use tokio::{
     task, time,
 };
 
-use crate::config::{host_and_port, is_https, settings::MemberTls};
+use crate::config::{Url, settings::MemberTls};
 
 /// The maximum number of status streams that relay other members at the same time.
 const RELAYS_MAX: usize = 32;
@@ -74,16 +74,17 @@ impl MemberClient {
     /// `has_token` means that the connection will carry a user's token. If this member serves TLS,
     /// such a connection must be encrypted and verified.
     pub(crate) async fn connect(&self, url: &str, has_token: bool) -> Result<Stream, ConnectError> {
-        let authority = host_and_port(url).map_err(|_| ConnectError::InvalidUrl)?;
-        let is_verified = is_https(url) && !self.settings.is_generated;
+        let url = Url::parse(url);
+        let authority = url.tcp_address().map_err(|_| ConnectError::InvalidUrl)?;
+        let is_verified = url.is_tls() && !self.settings.is_generated;
         if has_token && self.settings.is_enabled && !is_verified {
             return Err(ConnectError::Insecure);
         }
-        let addresses = self.resolve(&authority).await?;
-        if !is_https(url) {
+        let addresses = self.resolve(authority).await?;
+        if !url.is_tls() {
             return Ok(Stream::Left(dial(&addresses).await?));
         }
-        let host = authority.rsplit_once(':').map_or("", |(host, _)| host).to_owned();
+        let host = url.host().unwrap_or_default().to_owned();
         let contexts = self.contexts.get_or_try_init(|| load(self.settings.clone())).await;
         let contexts = contexts.map_err(ConnectError::Tls)?;
         let preferred = self.preferred.load(Ordering::Relaxed);

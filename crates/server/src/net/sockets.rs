@@ -11,7 +11,7 @@ use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 use tokio::net::{TcpListener, TcpStream, lookup_host};
 
 use crate::{
-    config::UNIX_PREFIX,
+    config::{UNIX_PREFIX, Url},
     net::{connections::raise_file_limit, unix::UnixSocket},
 };
 
@@ -177,8 +177,9 @@ pub(crate) fn reachable(at: SocketAddr, host: &str) -> String {
 
 /// Like [`reachable`], for a URL. Many guides tell operators to advertise `0.0.0.0`.
 pub(crate) fn reachable_url(url: &str, host: &str) -> String {
-    let (scheme, address) = url.split_once("://").unwrap_or(("http", url));
-    match address.trim_end_matches('/').parse::<SocketAddr>() {
+    let parsed = Url::parse(url);
+    let scheme = parsed.scheme().unwrap_or("http");
+    match parsed.authority().parse::<SocketAddr>() {
         Ok(at) if at.ip().is_unspecified() => format!("{scheme}://{}", reachable(at, host)),
         _ => url.to_owned(),
     }

@@ -11,11 +11,7 @@ use std::{
 use kontiki_tls::{MigrationRole, SelfMade, Tls, TlsError, TlsOptions, make_certificates};
 
 use super::https_peers::{HttpsPeers, PeerSchemes};
-use crate::{
-    ConfigError, ServerConfig, ServerOptions, StartError,
-    config::{host_and_port, is_https},
-    with_causes,
-};
+use crate::{ConfigError, ServerConfig, ServerOptions, StartError, config::Url, with_causes};
 
 /// The ALPN protocols for clients.
 const PROTOCOLS: [&str; 2] = ["h2", "http/1.1"];
@@ -47,7 +43,7 @@ impl Protection {
         let client_tls = loaded;
         if client_tls.is_some() && options.client_tls.trusted_ca_file.is_some() {
             let urls = config.listen_client_urls.iter().chain(&options.listen_client_http_urls);
-            for url in urls.filter(|url| url.trim().starts_with("http://")) {
+            for url in urls.filter(|url| Url::parse(url).scheme() == Some("http")) {
                 tracing::warn!(url, "clients of this plaintext URL need no certificate");
             }
         }
@@ -137,7 +133,7 @@ impl<'a> Side<'a> {
             ("listen-metrics-urls", &options.listen_metrics_urls),
         ];
         let https = flags.into_iter().find_map(|(flag, urls)| {
-            Some((flag, urls.iter().map(String::as_str).find(|url| is_https(url))?))
+            Some((flag, urls.iter().map(String::as_str).find(|url| Url::parse(url).is_tls())?))
         });
         let clients = Side {
             listen: https.map_or(flags[0].0, |(flag, _)| flag),
@@ -154,7 +150,11 @@ impl<'a> Side<'a> {
         let peers = Side {
             listen: "listen-peer-urls",
             cert: "peer-cert-file",
-            https_url: config.listen_peer_urls.iter().map(String::as_str).find(|url| is_https(url)),
+            https_url: config
+                .listen_peer_urls
+                .iter()
+                .map(String::as_str)
+                .find(|url| Url::parse(url).is_tls()),
             only_accepts: false,
             options: &options.peer_tls,
             auto_tls: options.peer_auto_tls,
@@ -284,7 +284,7 @@ impl<'a> Side<'a> {
     /// Warns about advertised URLs that the certificate does not cover.
     fn warn_of_uncovered_hosts(&self, tls: Option<&Tls>) {
         let Some(tls) = tls else { return };
-        for url in self.urls[1].iter().filter(|url| is_https(url)) {
+        for url in self.urls[1].iter().filter(|url| Url::parse(url).is_tls()) {
             let Some(host) = host(url).filter(|host| !tls.names(host)) else { continue };
             tracing::warn!(
                 url,
@@ -332,7 +332,5 @@ fn copy_as_fixtures(made: &SelfMade, dir: &Path) -> io::Result<()> {
 
 /// The name or address in a URL.
 fn host(url: &str) -> Option<String> {
-    let address = host_and_port(url).ok()?;
-    let (host, _) = address.rsplit_once(':')?;
-    Some(host.trim_matches(['[', ']']).to_owned())
+    Url::parse(url).bare_host().map(str::to_owned)
 }

@@ -14,9 +14,7 @@ use tokio::{net::lookup_host, time::timeout};
 use super::etcd_peers::{EtcdPeers, Obstacle};
 use crate::{
     ServerOptions, StartError,
-    config::{
-        BootstrapMode, Checked, ConfigError, ServerConfig, alternatives, is_https, raft_address,
-    },
+    config::{BootstrapMode, Checked, ConfigError, ServerConfig, Url, alternatives, raft_address},
     state::members::MemberRegistry,
     storage::data_dir::{Marker, PublishedIdentity},
 };
@@ -36,7 +34,7 @@ pub(crate) fn has_https_ids(
     has_data: bool,
 ) -> Result<bool, StartError> {
     let marker = Marker::https_ids(&config.data_dir);
-    let is_wanted = like_etcd && config.listen_peer_urls.iter().any(|url| is_https(url));
+    let is_wanted = like_etcd && config.listen_peer_urls.iter().any(|url| Url::parse(url).is_tls());
     let decided = match (has_data, is_wanted) {
         (true, _) => marker.is_set(),
         (false, true) => marker.set().map(|()| true),

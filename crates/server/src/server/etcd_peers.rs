@@ -16,7 +16,7 @@ use tokio::{
 use super::{bootstrap::discover, run_blocking};
 use crate::{
     ServerConfig, StartError,
-    config::{Checked, host_and_port, is_https},
+    config::{Checked, Url},
     net::sockets::{self, Listener},
     storage::{data_dir::member_dir, etcd::database::Member},
 };
@@ -145,7 +145,11 @@ impl<'a> EtcdPeers<'a> {
     fn replaces_one_of(&self, members: &[Member]) -> bool {
         let mut urls = members.iter().flat_map(|member| &member.peer_urls);
         members.len() != 1
-            || urls.any(|url| host_and_port(url).is_ok_and(|address| self.own.contains(&address)))
+            || urls.any(|url| {
+                Url::parse(url)
+                    .tcp_address()
+                    .is_ok_and(|address| self.own.iter().any(|own| own == address))
+            })
     }
 
     /// Explains `obstacle`, and pauses before the next attempt.
@@ -180,13 +184,13 @@ impl<'a> EtcdPeers<'a> {
 
     /// Returns the members of the etcd cluster at `url`, if there is one.
     async fn probe(&self, url: &str) -> Option<Vec<Member>> {
-        let address = host_and_port(url).ok()?;
+        let address = Url::parse(url).tcp_address().ok()?;
         // A Kontiki peer would log the HTTP request as a misdirected client.
         self.check_foreign(&address).await?;
         // It may have started just now, so ask again once something listens.
         time::timeout(PROBE_TIMEOUT, TcpStream::connect(&address)).await.ok()?.ok()?;
         self.check_foreign(&address).await?;
-        let tls = self.tls.filter(|_| is_https(url));
+        let tls = self.tls.filter(|_| Url::parse(url).is_tls());
         let mut response = Vec::new();
         // The headers are proof enough, even if the body does not follow.
         drop(time::timeout(PROBE_TIMEOUT, request_members(address, tls, &mut response)).await);

@@ -10,8 +10,11 @@ pub(super) async fn bind(
     options: &ServerOptions,
     tls: Option<&Tls>,
 ) -> Result<Vec<Listener>, StartError> {
-    let (secure, plain): (Vec<String>, Vec<String>) =
-        options.listen_client_http_urls.iter().cloned().partition(|url| config::is_https(url));
+    let (secure, plain): (Vec<String>, Vec<String>) = options
+        .listen_client_http_urls
+        .iter()
+        .cloned()
+        .partition(|url| config::Url::parse(url).is_tls());
     let (plain, secure) = (config::http_addresses(&plain)?, config::http_addresses(&secure)?);
     let bound = schemes::listen(&plain, &secure, tls).await;
     bound.map_err(|(address, source)| StartError::ListenHttp { address, source })

@@ -72,8 +72,11 @@ pub(super) async fn bind(
     options: &ServerOptions,
     tls: Option<&Tls>,
 ) -> Result<Vec<(Listener, Schemes)>, StartError> {
-    let (secure, plain): (Vec<String>, Vec<String>) =
-        options.listen_metrics_urls.iter().cloned().partition(|url| config::is_https(url));
+    let (secure, plain): (Vec<String>, Vec<String>) = options
+        .listen_metrics_urls
+        .iter()
+        .cloned()
+        .partition(|url| config::Url::parse(url).is_tls());
     let (plain, secure) = (config::metrics_addresses(&plain)?, config::metrics_addresses(&secure)?);
     let bound = schemes::listen(&plain, &secure, tls).await;
     let mut bound =

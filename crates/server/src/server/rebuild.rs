@@ -26,7 +26,7 @@ use crate::{
         DEFAULT_BUMP,
         origin::{Kind, Origin},
     },
-    config::{host_and_port, raft_address},
+    config::{Url, raft_address},
     state::{machine::command, members},
     storage::{
         data_dir::{Marker, log_dir, member_dir, store_dir},
@@ -223,7 +223,8 @@ impl Rebuild {
             Some(urls) => {
                 let urls: Vec<String> = urls.split(',').map(str::to_owned).collect();
                 for url in &urls {
-                    host_and_port(url)
+                    Url::parse(url)
+                        .tcp_address()
                         .map_err(|why| RebuildError::Url { url: url.clone(), why })?;
                 }
                 Some(raft_address(&urls).into())

@@ -12,6 +12,7 @@ use http::{
 
 use super::{gateway, page, text};
 use crate::{
+    config::Url,
     net::grpc::{Request, Response},
     state::service::Service,
 };
@@ -32,8 +33,11 @@ pub fn authority<B>(request: &http::Request<B>) -> &str {
 
 /// Rejects hosts that are not in `--host-whitelist`.
 pub(crate) fn check_whitelist(allowed: &[String], request: &Request) -> Option<Response> {
+    if allowed.is_empty() {
+        return None;
+    }
     let host = host_of(authority(request));
-    if allowed.is_empty() || allowed.iter().any(|name| name == "*" || is_same(name, host)) {
+    if allowed.iter().any(|name| name == "*" || is_same(name, host)) {
         return None;
     }
     let body = format!("host {host:?} is not allowed; add it to --host-whitelist\n");
@@ -91,22 +95,14 @@ fn is_fixed(host: &str) -> bool {
 fn is_configured(service: &Service, host: &str) -> bool {
     let settings = &service.settings.http;
     let mut urls = settings.own_urls.iter().chain(&settings.cors);
-    let is_in_url = |url: &str| {
-        let authority = url.trim().split_once("://").map(|(_, rest)| rest.trim_end_matches('/'));
-        authority.is_some_and(|authority| is_same(host_of(authority), host))
-    };
+    let is_in_url = |url: &str| Url::parse(url).host().is_some_and(|own| is_same(own, host));
     urls.any(|url| url == "*" || is_in_url(url))
         || settings.hosts.iter().any(|name| name != "*" && is_same(name, host))
 }
 
 /// Removes the port.
 fn host_of(authority: &str) -> &str {
-    // An IPv6 address contains colons, and is enclosed in brackets.
-    let host = match authority.rsplit_once(':') {
-        Some((host, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => host,
-        _ => authority,
-    };
-    host.trim_matches(['[', ']'])
+    Url::parse(authority).bare_host().unwrap_or(authority)
 }
 
 fn is_same(name: &str, host: &str) -> bool {

@@ -62,8 +62,9 @@ impl RunningServer {
         let bound = sockets.iter().filter_map(|(s, it)| Some((s.local_addr()?, it.names())));
         let bound: Vec<_> = bound.collect();
         let client_addresses = bound.iter().map(|(at, _)| *at).collect();
-        let first = config::alternatives(advertised).next().and_then(|at| at.rsplit_once(':'));
-        let host = first.map_or("localhost", |(host, _)| host);
+        let first =
+            config::alternatives(advertised).next().and_then(|at| config::Url::parse(at).host());
+        let host = first.unwrap_or("localhost");
         let given = config.advertise_client_urls.iter();
         let mut client_urls: Vec<_> = given.map(|url| sockets::reachable_url(url, host)).collect();
         if client_urls.is_empty() {

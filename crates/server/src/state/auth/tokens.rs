@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use data_encoding::HEXLOWER_PERMISSIVE as HEX;
 use ring::hmac;
 
 use super::{AuthState, jwt::JwtTokens, text};
@@ -86,7 +87,8 @@ impl SimpleTokens {
 
     fn issue(state: &AuthState, user: &str, unix_time: Duration) -> String {
         let now = unix_time.as_secs();
-        format!("{}.{now:x}.{}", hex(user.as_bytes()), hex(sign(state, user, now).as_ref()))
+        let signature = HEX.encode(sign(state, user, now).as_ref());
+        format!("{}.{now:x}.{signature}", HEX.encode(user.as_bytes()))
     }
 
     fn read(
@@ -98,14 +100,15 @@ impl SimpleTokens {
     ) -> Option<String> {
         let mut parts = token.splitn(3, '.');
         let (user, issued, signature) = (parts.next()?, parts.next()?, parts.next()?);
-        let user = text(&unhex(user)?);
+        let user = text(&HEX.decode(user.as_bytes()).ok()?);
         let issued = u64::from_str_radix(issued, 16).ok()?;
         state.user(&user)?;
         if state.table.secret.is_empty() {
             return None; // restored from a backup: the first login generates the secret
         }
         let key = hmac::Key::new(hmac::HMAC_SHA256, &state.table.secret);
-        hmac::verify(&key, &signed(state, &user, issued), &unhex(signature)?).ok()?;
+        hmac::verify(&key, &signed(state, &user, issued), &HEX.decode(signature.as_bytes()).ok()?)
+            .ok()?;
 
         let end = Duration::from_secs(issued).checked_add(self.ttl)?;
         let is_fresh = unix_time < end + CLOCK_SKEW;
@@ -134,15 +137,6 @@ fn signed(state: &AuthState, user: &str, issued: u64) -> Vec<u8> {
 fn sign(state: &AuthState, user: &str, issued: u64) -> hmac::Tag {
     let key = hmac::Key::new(hmac::HMAC_SHA256, &state.table.secret);
     hmac::sign(&key, &signed(state, user, issued))
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-fn unhex(text: &str) -> Option<Vec<u8>> {
-    let pairs = text.as_bytes().chunks(2);
-    pairs.map(|pair| u8::from_str_radix(str::from_utf8(pair).ok()?, 16).ok()).collect()
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use sha1::{Digest, Sha1};
 
-use crate::config::{alternatives, raft_address};
+use crate::config::{Url, alternatives, raft_address};
 
 /// Normalizes peer URLs: sorted, without surrounding whitespace or a trailing slash.
 pub(crate) fn canonical(urls: &[String]) -> Vec<String> {
@@ -24,8 +24,7 @@ pub(crate) fn canonical(urls: &[String]) -> Vec<String> {
 }
 
 pub(super) fn with_scheme(url: &str, scheme: &str) -> String {
-    let address = url.split_once("://").map_or(url, |(_, address)| address);
-    format!("{scheme}://{address}")
+    format!("{scheme}://{}", Url::parse(url).authority())
 }
 
 /// A founder's ID. The scheme is fixed, so that the ID survives a switch to or from TLS.

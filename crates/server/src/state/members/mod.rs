@@ -30,7 +30,7 @@ use self::{
 };
 use crate::{
     MemberNames,
-    config::{BootstrapMode, Checked, ServerConfig, features, host_and_port, is_https},
+    config::{BootstrapMode, Checked, ServerConfig, Url, features},
     net::https_peers::PeerSchemes,
     proto::etcdserverpb as pb,
 };
@@ -118,8 +118,9 @@ impl MemberRegistry {
             })
             .collect();
         let names = members.iter().flat_map(|member| {
-            let addresses = member.peer_urls.iter().filter_map(|url| host_and_port(url).ok());
-            addresses.map(|address| (address, member.name.clone()))
+            let addresses =
+                member.peer_urls.iter().filter_map(|url| Url::parse(url).tcp_address().ok());
+            addresses.map(|address| (address.to_owned(), member.name.clone()))
         });
         let founder = members.iter().find(|member| is_founder && member.name == me).cloned();
         Self {
@@ -148,7 +149,7 @@ impl MemberRegistry {
     /// Creates a registry from a validated configuration.
     pub(crate) fn from_config(config: &ServerConfig, checked: &Checked) -> Self {
         let is_founder = matches!(checked.bootstrap_mode, BootstrapMode::Founder { .. });
-        let has_tls = config.listen_peer_urls.iter().any(|url| is_https(url))
+        let has_tls = config.listen_peer_urls.iter().any(|url| Url::parse(url).is_tls())
             || PeerSchemes::of(config).is_own_https();
         Self::new(&checked.members, &config.initial_cluster_token, &config.name, is_founder)
             .with_peer_tls(has_tls)
@@ -162,7 +163,9 @@ impl MemberRegistry {
     /// Provides the names in `membership` to the log. A member without one appears under its ID.
     pub(crate) fn note_names(&self, membership: &Membership) {
         for Member { id, node, name, peer_urls, .. } in self.read(membership) {
-            let listed = peer_urls.iter().find_map(|url| self.names.get(&host_and_port(url).ok()?));
+            let listed = peer_urls
+                .iter()
+                .find_map(|url| self.names.get(Url::parse(url).tcp_address().ok()?));
             let name = Some(name).filter(|name| !name.is_empty()).or_else(|| listed.cloned());
             self.log_names.insert(node, name.unwrap_or_else(|| format!("{id:x}")));
         }

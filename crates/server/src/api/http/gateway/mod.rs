@@ -32,6 +32,7 @@ use crate::{
         http::host,
         routes,
     },
+    config::Url,
     memory::clients::Share,
     net::grpc::{self, Body, Call, Request, Response},
     proto::StreamingRpc,
@@ -299,8 +300,10 @@ fn check_origin(service: &Service, call: &Request) -> Result<(), Status> {
 
 /// Whether a request is same-origin.
 pub(crate) fn is_own(origin: &HeaderValue, call: &Request) -> bool {
-    let origin = origin.to_str().ok().and_then(|origin| origin.split_once("://"));
-    origin.is_some_and(|(_, own)| own == host::authority(call))
+    let origin = origin.to_str().map(Url::parse);
+    origin.is_ok_and(|origin| {
+        origin.scheme().is_some() && origin.authority() == host::authority(call)
+    })
 }
 
 fn respond(status: StatusCode, body: Body) -> Response {

@@ -18,8 +18,7 @@ impl PageFile {
     /// Hashes the content and the security policy, because browsers cache headers with the file.
     pub(super) fn etag(&self, policy: &str) -> String {
         let hash = Sha1::new().chain_update(self.text).chain_update(policy).finalize();
-        let hex: String = hash.iter().take(8).map(|byte| format!("{byte:02x}")).collect();
-        format!("\"{hex}\"")
+        format!("\"{}\"", data_encoding::HEXLOWER.encode(&hash[..8]))
     }
 }
 

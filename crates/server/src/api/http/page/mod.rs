@@ -15,6 +15,7 @@ use http::{
 };
 
 use crate::{
+    config::Url,
     net::grpc::{Body, Request, Response},
     state::service::Service,
 };
@@ -59,11 +60,11 @@ fn connect_sources(service: &Service) -> Vec<String> {
 /// Serializes a URL's origin as browsers do. The result goes into a header, so anything but a plain
 /// HTTP(S) URL yields `None`.
 fn origin_of(url: &str) -> Option<String> {
-    let (scheme, rest) = url.split_once("://")?;
-    let authority = rest.trim_end_matches('/');
+    let url = Url::parse(url);
+    let scheme = url.scheme()?;
+    let authority = url.authority();
     let is_plain = authority.bytes().all(|b| b.is_ascii_alphanumeric() || b".-:[]".contains(&b));
-    let is_web = scheme == "http" || scheme == "https";
-    (is_web && is_plain && !authority.is_empty()).then(|| {
+    (url.is_http() && is_plain && url.host().is_some()).then(|| {
         let default_port = if scheme == "http" { ":80" } else { ":443" };
         let authority = authority.strip_suffix(default_port).unwrap_or(authority);
         format!("{scheme}://{}", authority.to_ascii_lowercase())

@@ -23,11 +23,7 @@ use tokio::{
     time::{self, Instant},
 };
 
-use crate::{
-    config::{host_and_port, is_https},
-    net::member_client::ConnectError,
-    state::service::Service,
-};
+use crate::{config::Url, net::member_client::ConnectError, state::service::Service};
 
 /// The maximum number of members that one stream relays.
 const MEMBERS_MAX: usize = 16;
@@ -168,7 +164,7 @@ impl Upstream {
             return self.send("failure", RelayError::unavailable(busy).to_json()).await;
         }
         let mut urls = self.target.urls.clone();
-        urls.sort_by_key(|url| !is_https(url));
+        urls.sort_by_key(|url| !Url::parse(url).is_tls());
         urls.truncate(URLS_MAX);
         loop {
             let mut reported = None;
@@ -222,8 +218,8 @@ impl Upstream {
             .await
             .map_err(failed)?;
         tasks.spawn(async move { drop(connection.await) }); // errors surface in the response
-        let mut request =
-            http::Request::get("/page/status").header(HOST, host_and_port(url).unwrap_or_default());
+        let mut request = http::Request::get("/page/status")
+            .header(HOST, Url::parse(url).tcp_address().unwrap_or_default());
         if let Some(token) = &self.token {
             request = request.header(AUTHORIZATION, &**token);
         }
