@@ -3,10 +3,9 @@
 use std::sync::Arc;
 
 use crate::{
-    api::access::{Admitted, Permit},
+    api::{access::Admitted, legacy},
     proto::kontikipb::{ImportAction, ImportRequest, ImportResponse},
     state::{
-        auth::AuthChange,
         lanes::Lane,
         machine::{command, import},
         service::Service,
@@ -21,7 +20,7 @@ pub(crate) async fn import(
 ) -> Result<ImportResponse, Failure> {
     let (request, mut response) = (call.message, ImportResponse::default());
     if request.action() == ImportAction::Begin {
-        delete_legacy_auth(service, &call.permit).await?;
+        legacy::delete_auth_key(service, &call.permit).await?;
     }
     match request.action() {
         ImportAction::Get => {
@@ -56,21 +55,4 @@ pub(crate) async fn import(
     response.accepts_follows_deletion = true;
     response.header = Some(service.header(service.store.revision()));
     Ok(response)
-}
-
-/// Empties a store whose only key holds the users and roles of feature level 3. `Begin` would count
-/// that key as data, and its rule cannot change without a new feature level.
-async fn delete_legacy_auth(service: &Service, permit: &Permit) -> Result<(), Failure> {
-    if !service.auth.has_legacy_key() || service.store.key_count() != 1 {
-        return Ok(());
-    }
-    // From the first change on, the table is stored as records and the key is ignored.
-    loop {
-        let state = service.auth.state();
-        if state.has_records {
-            return permit.propose(service, &import::delete_legacy_auth()).await.map(drop);
-        }
-        permit.check(service, &state)?;
-        service.try_propose(command::auth_change(&AuthChange::new(&state, &state.table))).await?;
-    }
 }

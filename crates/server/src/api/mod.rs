@@ -16,6 +16,7 @@ pub(crate) mod http;
 mod import;
 pub(crate) mod kv;
 pub(crate) mod leases;
+mod legacy;
 pub(crate) mod locks;
 pub(crate) mod maintenance;
 mod raft_status;

@@ -10,7 +10,7 @@ pub(crate) const SKEW_MILLIS: u64 = 2_000;
 pub(crate) struct Label {
     #[prost(uint64, tag = "1")]
     pub(crate) time: u64,
-    /// Absent in what version 0.1.2 has written.
+    /// Absent in [`legacy`](super::legacy) archives.
     #[prost(message, optional, tag = "2")]
     pub(crate) dating: Option<Dating>,
 }

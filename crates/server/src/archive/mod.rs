@@ -12,6 +12,7 @@ mod envelope;
 mod error;
 pub(crate) mod format;
 pub(crate) mod label;
+pub(crate) mod legacy;
 pub(crate) mod lineage;
 pub(crate) mod origin;
 mod point;

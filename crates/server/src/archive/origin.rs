@@ -91,7 +91,7 @@ impl fmt::Display for Origin {
 }
 
 impl Archive {
-    /// The origin is missing if version 0.1.2 has started the timeline.
+    /// A [`legacy`](super::legacy) timeline has no origin.
     pub(super) async fn origin(
         &self,
         timeline: &str,

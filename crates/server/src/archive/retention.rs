@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use super::{
     Archive, ArchiveError,
     format::{Manifest, Object, Segment},
+    legacy,
 };
 
 /// The objects of one timeline that may be deleted.
@@ -51,9 +52,7 @@ impl Cleanup<'_> {
                 Err(ArchiveError::Damaged(_) | ArchiveError::Unreadable(_)) => continue,
                 result => result?,
             };
-            // Version 0.1.2 recorded only the leader's clock.
-            let taken =
-                if snapshot.steady_time == 0 { snapshot.time } else { snapshot.steady_time };
+            let taken = legacy::steady_time_of(&snapshot);
             // A snapshot with a future date proves nothing, and must not stall the retention.
             let Some(age) = self.steady_time.checked_sub(taken) else { continue };
             if age < self.retention {

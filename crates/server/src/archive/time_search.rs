@@ -11,8 +11,7 @@
 //! - among coarsely dated changes, while only some of them are uploaded,
 //! - at which the cluster had been down for several seconds, if it went down within half a second
 //!   of a write, or if the next leader crashed within half a second of its first write, or
-//! - in an outage of the destination that ended with a restart below feature level 6, or that had
-//!   writes for more than two hours.
+//! - in an outage of the destination that had writes for more than two hours.
 
 use std::{ops::ControlFlow::Continue, time::SystemTime};
 
@@ -20,14 +19,12 @@ use super::{
     Archive, ArchiveError, Point, Target, Timeline,
     format::{Item, Manifest, Record, system_time},
     label::Label,
+    legacy,
     reader::{OnProgress, span_of},
 };
 
 /// A restored state may be this many milliseconds older than the requested time.
 const TOLERANCE_MILLIS: u64 = 5_000;
-
-/// Version 0.1.2 recorded no lower bounds. It uploaded a time at least this often, unless it was down.
-const HEARTBEAT_MILLIS: u64 = 30_000;
 
 /// The number of candidates that an error lists.
 const CANDIDATES_MAX: usize = 10;
@@ -94,7 +91,7 @@ impl Search {
             Item::Record(Record::Auth(_)) => self.here.auth_changes += 1,
             Item::Record(_) => {}
             Item::Time(label) => {
-                let assumed = self.here.time.saturating_add(HEARTBEAT_MILLIS).min(label.time);
+                let assumed = legacy::assumed_lower_bound(self.here.time, label.time);
                 self.on_label(*label, assumed);
                 self.here.cut.times += 1;
             }

@@ -22,7 +22,7 @@ use ring::digest::{Context, SHA256};
 
 use crate::{
     proto::{API_VERSION, key_value, mvccpb},
-    state::auth::AuthTable,
+    state::auth::{AuthTable, legacy},
     storage::bolt::{BoltWriter, Layout},
 };
 
@@ -129,7 +129,7 @@ impl Backup {
 /// Generates the pages of a snapshot.
 struct Pages {
     position: Position,
-    /// Below feature level 4, users and roles are the value of the empty key.
+    /// The users and roles, unless the store has them as records.
     legacy_auth: AuthTable,
     encoder: Encoder,
 }
@@ -145,8 +145,8 @@ impl Pages {
     }
 
     fn put(&mut self, event: &StoredEvent<'_>, place: u32) -> io::Result<()> {
-        if event.key.is_empty() {
-            self.legacy_auth = AuthTable::decode(event.value).map_err(io::Error::other)?;
+        if legacy::is_key(event.key) {
+            self.legacy_auth = legacy::decode(event.value).map_err(io::Error::other)?;
             return Ok(());
         }
         self.encoder.put(event, place)

@@ -10,7 +10,7 @@ use crate::{
     archive::{RestorePoint, UNKNOWN_LEASE_TTL},
     proto::key_value,
     state::{
-        auth::AuthTable,
+        auth::{AuthTable, legacy},
         backup::{KeptLease, borrowed},
         members::hash_of,
     },
@@ -217,9 +217,8 @@ impl<'a> Contents<'a> {
         });
         loaded.map_err(|error| error.downcast().unwrap_or_else(RestoreError::Read))?;
         if self.auth != AuthTable::default() {
-            let value = self.auth.encode_to_vec();
             let sub = if last.0 == upto { last.1.saturating_add(1) } else { 0 };
-            loader.put(StoredEvent::new(&[], &value, upto), sub)?;
+            legacy::store(&self.auth, upto, |event| loader.put(event, sub))?;
         }
         Ok(keys)
     }

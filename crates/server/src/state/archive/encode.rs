@@ -12,14 +12,14 @@ use crate::{
         format::{AuthRecord, LeaseRecord, Record},
         label::Label,
     },
-    state::auth::AuthTable,
+    state::auth::{AuthTable, legacy},
 };
 
 /// Appends a change, unless a backup omits it.
 pub(crate) fn append(change: Change<'_>, out: &mut Vec<u8>) {
     match change {
-        Change::Event(event, _) if event.key.is_empty() => {
-            let value = AuthTable::without_secret(event.key, event.value);
+        Change::Event(event, _) if legacy::is_key(event.key) => {
+            let value = legacy::without_secret(event.value);
             let mut event = event;
             event.value = &value;
             Record::append_event(&event, out);

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use kontiki_store::{MetadataCommand, Request, RequestOp, StoreCommand};
+use kontiki_store::{MetadataCommand, StoreCommand};
 
-use super::{AuthState, AuthTable, table::LEGACY_KEY};
+use super::{AuthState, AuthTable};
 
 /// The records that differ between two versions of the table.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -49,10 +49,4 @@ impl AuthChange {
         let changes = self.records.into_iter().map(|record| (record.key, record.value));
         StoreCommand::Metadata(MetadataCommand::new(changes.collect()))
     }
-}
-
-/// Whether a command replaces the single-value form of the table.
-pub(crate) fn is_legacy_change(command: &StoreCommand) -> bool {
-    let StoreCommand::Request(Request::Txn(txn)) = command else { return false };
-    matches!(txn.success.first(), Some(RequestOp::Put(put)) if put.key == LEGACY_KEY)
 }

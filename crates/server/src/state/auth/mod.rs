@@ -9,6 +9,7 @@ mod guard;
 mod jwt;
 mod jwt_keys;
 mod jwt_signatures;
+pub(crate) mod legacy;
 mod policy;
 pub(crate) mod spans;
 mod table;
@@ -23,11 +24,10 @@ use std::{
     },
 };
 
-use kontiki_store::{RangeRequest, Store};
-use prost::Message as _;
+use kontiki_store::Store;
 use tokio::sync::watch;
 
-pub(crate) use change::{AuthChange, is_legacy_change};
+pub(crate) use change::AuthChange;
 pub(crate) use guard::{Guard, Identity, Need};
 pub(crate) use policy::{AuthState, Grants};
 pub(crate) use table::AuthTable;
@@ -91,7 +91,7 @@ impl AuthStore {
         self.state.subscribe()
     }
 
-    /// Whether the store's key count includes the single-value form of the table.
+    /// Whether the store's key count includes the [`legacy`] form of the table.
     pub(crate) fn has_legacy_key(&self) -> bool {
         self.has_legacy_key.load(Ordering::Relaxed)
     }
@@ -121,21 +121,10 @@ impl AuthStore {
 
     fn load(&self) -> Result<AuthState, Box<dyn Error>> {
         let records = AuthTable::from_records(self.store.metadata(table::PREFIX))?;
-        let range = RangeRequest {
-            key: table::LEGACY_KEY,
-            keys_only: records.is_some(),
-            ..RangeRequest::default()
-        };
-        let legacy = self.store.range(&range)?.kvs.pop();
-        self.has_legacy_key.store(legacy.is_some(), Ordering::Relaxed);
-        Ok(match (records, legacy) {
-            (Some((table, version)), _) => {
-                let mut state = AuthState::new(table, version);
-                state.has_records = true;
-                state
-            }
-            (None, Some(kv)) => AuthState::new(AuthTable::decode(kv.value)?, kv.mod_revision),
-            (None, None) => AuthState::default(),
-        })
+        self.has_legacy_key.store(legacy::exists(&self.store)?, Ordering::Relaxed);
+        let Some((table, version)) = records else { return legacy::load(&self.store) };
+        let mut state = AuthState::new(table, version);
+        state.has_records = true;
+        Ok(state)
     }
 }

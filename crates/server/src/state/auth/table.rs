@@ -1,24 +1,19 @@
-//! The table of users and roles, and its three stored forms.
+//! The table of users and roles, and its stored forms.
 //!
-//! - Below feature level 4 it is one value under the empty key, which clients cannot name.
-//! - From the first change at level 4 it is one metadata record per user and role, plus a header.
-//!   A change then writes only the affected records and does not advance the key-value revision.
-//! - Backups use etcd's buckets.
+//! The store has one metadata record per user and role, plus a header. A change thus writes only the
+//! affected records, and does not advance the key-value revision. Backups use etcd's buckets.
 
 use std::{collections::BTreeMap, io};
 
 use bytes::Bytes;
 use prost::{DecodeError, Message as _};
 
-use super::{ROOT, text};
+use super::{ROOT, legacy, text};
 use crate::{
     archive::RestorePoint,
     proto::authpb::{Role, User},
     status::Refusal,
 };
-
-/// The key of the single-value form.
-pub(crate) const LEGACY_KEY: Bytes = Bytes::new();
 
 /// The common prefix of the metadata keys below.
 pub(super) const PREFIX: &[u8] = b"auth/";
@@ -26,7 +21,7 @@ const HEADER_KEY: &[u8] = b"auth/header";
 const USER_PREFIX: &[u8] = b"auth/user/";
 const ROLE_PREFIX: &[u8] = b"auth/role/";
 
-/// All users and roles. Its encoding is the single-value form.
+/// All users and roles. Its encoding is the [`legacy`] form.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct AuthTable {
     #[prost(bool, tag = "1")]
@@ -154,19 +149,15 @@ impl AuthTable {
         key.starts_with(PREFIX)
     }
 
-    /// Removes the signing key from a record or from the single-value form. With it, a reader of a
-    /// backup could issue tokens for the running cluster.
+    /// Removes the signing key from a record. With it, a reader of a backup could issue
+    /// tokens for the running cluster.
     pub(crate) fn without_secret(key: &[u8], value: &[u8]) -> Vec<u8> {
-        let secret = Bytes::new();
-        let stripped = match key {
-            [] => Self::decode(value).map(|it| Self { secret, ..it }.encode_to_vec()),
-            HEADER_KEY => {
-                HeaderRecord::decode(value).map(|it| HeaderRecord { secret, ..it }.encode_to_vec())
-            }
-            _ => return value.to_vec(),
-        };
+        if key != HEADER_KEY {
+            return value.to_vec();
+        }
+        let strip = |header| HeaderRecord { secret: Bytes::new(), ..header }.encode_to_vec();
         // An undecodable table must fail the restore instead of disabling authentication.
-        stripped.unwrap_or_else(|_| value.to_vec())
+        HeaderRecord::decode(value).map_or_else(|_| value.to_vec(), strip)
     }
 
     /// The table of a restore point, as a backup file would hold it.
@@ -174,7 +165,7 @@ impl AuthTable {
         let table =
             match Self::from_records(point.tables.auth_records.clone().into_iter().collect())? {
                 Some((table, _)) => table,
-                None => Self::decode(point.tables.legacy_auth.clone())?,
+                None => legacy::decode(&point.tables.legacy_auth)?,
             };
         Ok(Self { passwords: BTreeMap::new(), ..table })
     }

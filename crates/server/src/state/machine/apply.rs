@@ -13,7 +13,7 @@ use crate::{
     proto::kontikipb::ImportRequest,
     state::{
         archive::is_bookkeeping,
-        auth::{AuthState, Guard, is_legacy_change},
+        auth::{AuthState, Guard, legacy},
         machine::{
             KvMachine, Reply,
             command::{LogCommand, Terms},
@@ -114,8 +114,7 @@ pub(super) fn skip(machine: &KvMachine, commands: &[Command<'_>], respond: &mut 
 /// Whether a command may change the auth table.
 pub(super) fn changes_auth(command: &StoreCommand) -> bool {
     (matches!(command, StoreCommand::Metadata(_)) && !is_bookkeeping(command))
-        || is_legacy_change(command)
-        || import::deletes_legacy_auth(command)
+        || legacy::is_affected_by(command)
 }
 
 struct Applier<'a> {
@@ -156,7 +155,7 @@ impl Applier<'_> {
                 Reply::Stale
             }
             LogCommand::Auth(change) => return self.apply_now(at, change.into_store_command()),
-            LogCommand::Store { command, .. } if is_legacy_change(&command) => {
+            LogCommand::Store { command, .. } if legacy::is_change(&command) => {
                 if !self.auth.has_records {
                     return self.apply_now(at, command);
                 }

@@ -6,10 +6,7 @@
 use std::{fmt, ops::ControlFlow};
 
 use bytes::Bytes;
-use kontiki_store::{
-    DeleteRangeRequest, ImportCommand, KeyValue, MetadataCommand, Request, Store, StoreCommand,
-    StoreError,
-};
+use kontiki_store::{ImportCommand, KeyValue, MetadataCommand, Store, StoreError};
 use prost::Message as _;
 use ring::digest::{Context, SHA256};
 
@@ -97,17 +94,6 @@ pub(crate) fn set_root_hash(hash: Bytes) -> Vec<u8> {
 /// The password hash that an import gave the root user, if any.
 pub(crate) fn root_hash(store: &Store) -> Option<Bytes> {
     store.metadata(&ROOT_KEY).pop().map(|(_, hash)| hash)
-}
-
-/// The command that deletes the key in which feature level 3 stored users and roles. No client can
-/// write that key, because it is empty.
-pub(crate) fn delete_legacy_auth() -> Vec<u8> {
-    Request::DeleteRange(DeleteRangeRequest::default()).encode()
-}
-
-/// Whether a command was made by [`delete_legacy_auth`].
-pub(super) fn deletes_legacy_auth(command: &StoreCommand) -> bool {
-    matches!(command, StoreCommand::Request(Request::DeleteRange(delete)) if delete.key.is_empty())
 }
 
 /// A SHA-256 of a sequence of events, for comparing an imported history with its source.

@@ -19,6 +19,7 @@ use crate::{
     ArchiveOptions,
     archive::{
         format::{Census, Manifest, Object, Segment, millis, node_bit},
+        legacy,
         origin::Origin,
     },
     state::archive::{
@@ -41,12 +42,8 @@ const SNAPSHOT_BACKOFF: u32 = 10;
 pub(super) async fn run(uploader: &Uploader) -> Result<Infallible, UploadError> {
     let (timeline, head) = uploader.resume().await?;
     let now = uploader.now();
-    let steady_time = match head.steady_time {
-        // Version 0.1.2 recorded only its clock, which must agree that the time has passed.
-        0 if 0 < head.sequence => head.time.min(now),
-        0 => now,
-        recorded => recorded,
-    };
+    let is_new = head.sequence == 0 && head.steady_time == 0;
+    let steady_time = if is_new { now } else { legacy::steady_time_after(&head, now) };
     let verified = timeline.verified;
     let session = Session {
         uploader,
