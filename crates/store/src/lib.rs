@@ -1,5 +1,7 @@
 //! An MVCC key-value store that implements etcd's data model as a deterministic state machine.
 //!
+//! **This crate is internal to `kontiki-server`.** Its API can change in any release.
+//!
 //! It supports revisions, ranges, transactions, leases, watches and compaction. Replicas that apply
 //! the same commands in the same order produce the same responses and the same [`HashKv`],
 //! regardless of batching, restarts and compaction progress. Replication, protobuf encoding and
@@ -48,41 +50,43 @@ mod storage;
 mod store;
 mod watch;
 
-pub use api::{
-    compressed::CompressedRequest,
-    request::{
-        CompactRequest, Compare, CompareResult, CompareTarget, DeleteRangeRequest, PutRequest,
-        RangeRequest, Request, RequestOp, SortOrder, SortTarget, TxnRequest,
+#[doc(hidden)]
+pub use {
+    api::{
+        compressed::CompressedRequest,
+        request::{
+            CompactRequest, Compare, CompareResult, CompareTarget, DeleteRangeRequest, PutRequest,
+            RangeRequest, Request, RequestOp, SortOrder, SortTarget, TxnRequest,
+        },
+        response::{
+            CompactResponse, DeleteRangeResponse, HashKv, KeyValue, PutResponse, RangeResponse,
+            Response, ResponseOp, TxnResponse,
+        },
+        validate::{TXN_OPS_MAX, validate},
     },
-    response::{
-        CompactResponse, DeleteRangeResponse, HashKv, KeyValue, PutResponse, RangeResponse,
-        Response, ResponseOp, TxnResponse,
+    bytes::Bytes,
+    error::{DecodeError, Fatal, OpenError, RequestError, StoreError},
+    leases::{Lease, LeaseCommand, LeaseExpiry, LeaseResponse, RENEWAL_SLACK},
+    maintenance::{scrub::ScrubCursor, write_times::WriteTimes},
+    mvcc::{
+        deferred::{PinnedRange, Unread},
+        hash::QuickHash,
+        import::ImportCommand,
+        metadata::MetadataCommand,
+        read::RangeSink,
     },
-    validate::{TXN_OPS_MAX, validate},
-};
-pub use bytes::Bytes;
-pub use error::{DecodeError, Fatal, OpenError, RequestError, StoreError};
-pub use leases::{Lease, LeaseCommand, LeaseExpiry, LeaseResponse, RENEWAL_SLACK};
-pub use maintenance::{scrub::ScrubCursor, write_times::WriteTimes};
-pub use mvcc::{
-    deferred::{PinnedRange, Unread},
-    hash::QuickHash,
-    import::ImportCommand,
-    metadata::MetadataCommand,
-    read::RangeSink,
-};
-pub use snapshot::{
-    StoreSnapshot,
-    changes::{Change, ChangeCursor},
-    export::SnapshotBuilder,
-    latest::LatestEvents,
-    live_keys::LiveKeys,
-    loader::{Loaded, StoreLoader},
-    restore::RestoreError,
-};
-pub use storage::history::StoredEvent;
-pub use store::{Outcome, ReadBounds, Store, StoreCommand, StoreOptions, Torn};
-pub use watch::{
-    MissedEvents, OversizedRevision, Told, WatchCounts, WatchEvent, WatchRequest, WatchStream,
-    WatcherId,
+    snapshot::{
+        StoreSnapshot,
+        changes::{Change, ChangeCursor},
+        latest::LatestEvents,
+        live_keys::LiveKeys,
+        loader::{Loaded, StoreLoader},
+        restore::RestoreError,
+    },
+    storage::history::StoredEvent,
+    store::{Outcome, ReadBounds, Store, StoreCommand, StoreOptions, Torn},
+    watch::{
+        MissedEvents, OversizedRevision, Told, WatchCounts, WatchEvent, WatchRequest, WatchStream,
+        WatcherId,
+    },
 };

@@ -3,8 +3,6 @@
 //! A large revision may be split over several commands. The sub revision at which it continues is
 //! kept in the metadata table, so that it survives restarts and snapshots.
 
-use std::io::Cursor;
-
 use bytes::Bytes;
 
 use crate::{
@@ -16,7 +14,7 @@ use crate::{
         read::key_value,
         state::{State, complete},
     },
-    snapshot::{export::SnapshotBuilder, restore::RestoreError},
+    snapshot::{empty, restore::RestoreError},
     storage::{
         frame::Position,
         record::{Event, Revision, Version},
@@ -84,11 +82,9 @@ impl Store {
         })?;
         metadata.iter().for_each(|(key, value)| tables.set_metadata(key, value.as_deref()));
         let position = Position { applied_index: at.0, applied_term: at.1, ..Position::default() };
-        let builder = SnapshotBuilder::with_tables(Cursor::new(Vec::new()), position, tables);
-        let (mut snapshot, _) =
-            builder.and_then(SnapshotBuilder::finish).map_err(RestoreError::Read)?;
+        let snapshot = empty::encode(&position, tables).map_err(RestoreError::Read)?;
         // Replicas compare the change hash across this entry.
-        self.restore_with(at, &mut snapshot, changes)
+        self.restore_with(at, &mut &snapshot[..], changes)
     }
 }
 

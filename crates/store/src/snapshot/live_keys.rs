@@ -41,7 +41,6 @@ pub struct LiveKeys {
 struct Filter {
     /// The keys are those at this revision. All later events follow them.
     revision: i64,
-    has_final_deletions: bool,
 }
 
 #[derive(Debug, Default)]
@@ -58,25 +57,18 @@ impl StoreSnapshot {
     /// Prepares a scan of the live keys. Reads the whole snapshot once, and delays compaction
     /// meanwhile. If the store was compacted beyond the snapshot, or closed, it takes several reads.
     ///
+    /// The scan includes the deletions of the snapshot's own revision, which have version 0. A store
+    /// that is compacted at that revision retains them for watchers.
+    ///
     /// # Errors
     ///
     /// Fails if the store is corrupt, or with [`io::ErrorKind::Interrupted`] once `is_wanted`
     /// returns `false`.
     pub fn live_keys(&self, is_wanted: &dyn Fn() -> bool) -> io::Result<LiveKeys> {
-        self.keys_from(self.revision(), false, is_wanted, None)
+        self.keys_from(self.revision(), is_wanted, None)
     }
 
-    /// Like [`live_keys`](Self::live_keys), but yields every event that is not compacted.
-    ///
-    /// # Errors
-    ///
-    /// Same as [`live_keys`](Self::live_keys).
-    pub fn uncompacted_events(&self, is_wanted: &dyn Fn() -> bool) -> io::Result<LiveKeys> {
-        self.keys_from(self.compact_revision(), true, is_wanted, None)
-    }
-
-    /// Like [`uncompacted_events`](Self::uncompacted_events) if `has_history`, or else like
-    /// [`live_keys`](Self::live_keys) with the [final deletions](LiveKeys::with_final_deletions). The
+    /// Like [`live_keys`](Self::live_keys), but with `has_history` yields every uncompacted event. The
     /// preparation already passes the events to `each`, which saves a scan if they are needed twice.
     ///
     /// # Errors
@@ -89,17 +81,16 @@ impl StoreSnapshot {
         each: &mut EachKey<'_>,
     ) -> io::Result<LiveKeys> {
         let revision = if has_history { self.compact_revision() } else { self.revision() };
-        self.keys_from(revision, true, is_wanted, Some(each))
+        self.keys_from(revision, is_wanted, Some(each))
     }
 
-    pub(super) fn keys_from(
+    fn keys_from(
         &self,
         revision: i64,
-        has_final_deletions: bool,
         is_wanted: &dyn Fn() -> bool,
         mut each: Option<&mut EachKey<'_>>,
     ) -> io::Result<LiveKeys> {
-        let filter = Filter { revision, has_final_deletions };
+        let filter = Filter { revision };
         let mut marker = Marker::new(self, revision, is_wanted)?;
         let mut tables = Tables::default();
         let mut cursor = Cursor::default();
@@ -142,7 +133,7 @@ impl Filter {
             let is_selected = if self.revision < version.at.main {
                 true
             } else if version.is_tombstone() {
-                self.has_final_deletions && version.at.main == self.revision
+                version.at.main == self.revision
             } else {
                 latest.contains(*events)
             };
@@ -164,13 +155,6 @@ fn yield_record(record: &[u8], buf: &mut Vec<u8>, each: &mut EachKey<'_>) -> io:
 }
 
 impl LiveKeys {
-    /// Also yields the deletions of the snapshot's own revision, which have version 0. A store that
-    /// is compacted at that revision retains them for watchers.
-    #[must_use]
-    pub fn with_final_deletions(self) -> Self {
-        Self { filter: Filter { has_final_deletions: true, ..self.filter }, ..self }
-    }
-
     /// Passes the live keys of the next megabyte to `each`, with their positions among the
     /// writes of their revisions. Returns `false` at the end of the snapshot.
     ///

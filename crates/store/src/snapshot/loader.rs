@@ -5,10 +5,7 @@ use std::io;
 use crate::{
     error::Fatal,
     leases::Lease,
-    snapshot::{
-        export::{BEGIN, FRAME_BYTES, check_size},
-        restore::{REVISION_MAX, RestoreError, check_event},
-    },
+    snapshot::restore::{REVISION_MAX, RestoreError, check_event},
     storage::{
         compression,
         history::StoredEvent,
@@ -17,8 +14,24 @@ use crate::{
     store::Store,
 };
 
-/// Loads keys directly into a new store. The result equals that of restoring the output of a
-/// [`SnapshotBuilder`](crate::SnapshotBuilder), but each key is written only once.
+/// The log index and term of a state that is built from a backup.
+const BEGIN: (u64, u64) = (1, 1);
+
+/// The buffered keys and values are stored once they reach this size.
+const BUFFER_BYTES: usize = 256 << 10;
+
+/// The limit for one record, and for the leases. It keeps every segment below 4 GiB.
+const ITEM_BYTES_MAX: u64 = 1 << 30;
+
+pub(super) fn check_size(what: &str, bytes: u64) -> io::Result<()> {
+    if bytes <= ITEM_BYTES_MAX {
+        return Ok(());
+    }
+    let message = format!("cannot build a snapshot: {what} of {bytes} bytes exceeds 1 GiB");
+    Err(io::Error::new(io::ErrorKind::InvalidInput, message))
+}
+
+/// Loads external data, such as a backup, into a new store.
 ///
 /// Loading is not atomic. Discard the store's directory unless [`finish`](Self::finish) succeeds.
 #[derive(Debug)]
@@ -104,7 +117,7 @@ impl StoreLoader {
         self.memory_bytes + 2 * buffered as u64 // storing copies the buffers
     }
 
-    /// Adds a key, as [`SnapshotBuilder::put`](crate::SnapshotBuilder::put) does.
+    /// Adds an event, in order of revision and then of sub revision. Version 0 is a deletion.
     ///
     /// # Errors
     ///
@@ -116,7 +129,7 @@ impl StoreLoader {
         // As in a store that has applied them, the events that a watch delivers together share a frame.
         let main = event.version.at.main;
         let is_boundary = self.last.main < main || main <= self.compact_revision;
-        if is_boundary && FRAME_BYTES / 4 <= self.bytes.len() {
+        if is_boundary && BUFFER_BYTES <= self.bytes.len() {
             self.end_frame()?;
         }
         self.last = event.version.at;

@@ -17,7 +17,7 @@
 
 pub(crate) mod changes;
 mod cursor;
-pub(crate) mod export;
+pub(crate) mod empty;
 mod indexer;
 pub(crate) mod latest;
 pub(crate) mod live_keys;

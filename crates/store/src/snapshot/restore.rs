@@ -24,9 +24,7 @@ use crate::{
     maintenance::writer::Flushed,
     memory::{LEASED_KEY_BYTES, allocated},
     mvcc::{capacity::WriteLimits, state::State},
-    snapshot::{
-        END, HEADER_BYTES, MAGIC, SEGMENT, VERSION, export::SnapshotBuilder, indexer::Indexer,
-    },
+    snapshot::{END, HEADER_BYTES, MAGIC, SEGMENT, VERSION, empty, indexer::Indexer},
     storage::{
         files::{DurableMark, Files, Format},
         frame::{FRAME_HEADER_BYTES, FrameHeader, HeaderAt, Position},
@@ -137,11 +135,8 @@ impl Store {
     ///
     /// Returns [`RestoreError::Fatal`] if the disk fails or is full.
     pub fn clear(&self) -> Result<(), RestoreError> {
-        let out = io::Cursor::new(Vec::new());
-        let builder = SnapshotBuilder::with_tables(out, Position::default(), Tables::default());
-        let (mut empty, at) =
-            builder.and_then(SnapshotBuilder::finish).map_err(RestoreError::Read)?;
-        self.restore(at, &mut empty)
+        let snapshot = empty::encode(&Position::default(), Tables::default());
+        self.restore((0, 0), &mut &snapshot.map_err(RestoreError::Read)?[..])
     }
 
     /// Like [`restore`](Self::restore), but the hash of changes continues from `changes`.

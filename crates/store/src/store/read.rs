@@ -194,24 +194,11 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// Same as [`range`](Self::range).
-    ///
-    /// # Panics
-    ///
-    /// Panics if the transaction is not read-only. Writes must go through the log.
-    pub fn txn_read(&self, txn: &TxnRequest) -> Result<TxnResponse, StoreError> {
-        self.txn_read_within(txn, ReadBounds::NONE)
-    }
-
-    /// Like [`txn_read`](Self::txn_read), but with a memory limit and cancellation.
-    ///
-    /// # Errors
-    ///
     /// Same as [`range_within`](Self::range_within).
     ///
     /// # Panics
     ///
-    /// Same as [`txn_read`](Self::txn_read).
+    /// Panics if the transaction is not read-only. Writes must go through the log.
     pub fn txn_read_within(
         &self,
         txn: &TxnRequest,
@@ -239,7 +226,7 @@ impl Store {
         })
     }
 
-    /// Like [`txn_read`](Self::txn_read), but only evaluates the comparisons, and defers all ranges.
+    /// Like [`txn_read_within`](Self::txn_read_within), but only evaluates the comparisons, and defers all ranges.
     ///
     /// # Errors
     ///
@@ -247,7 +234,7 @@ impl Store {
     ///
     /// # Panics
     ///
-    /// Same as [`txn_read`](Self::txn_read).
+    /// Same as [`txn_read_within`](Self::txn_read_within).
     pub fn txn_read_deferred(&self, txn: &TxnRequest) -> Result<Unread, StoreError> {
         assert!(txn.is_read_only(), "the transaction must be read-only");
         let shared = self.shared();

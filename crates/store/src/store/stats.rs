@@ -6,9 +6,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use super::StoreOptions;
 use super::{Shared, Store, TRY_LOCK_TIMEOUT};
 use crate::{
-    maintenance::write_times::WriteTimes,
-    mvcc::state::State,
-    storage::files::{Format, STATE_BYTES},
+    maintenance::write_times::WriteTimes, mvcc::state::State, storage::files::STATE_BYTES,
 };
 
 /// Statistics that can be read without waiting for the state lock.
@@ -73,13 +71,6 @@ impl Store {
     #[must_use]
     pub fn key_count(&self) -> usize {
         self.shared().stats.keys.load(Ordering::Relaxed)
-    }
-
-    /// Returns whether the files have the format for compressed values, which earlier releases
-    /// cannot open. Blocks during a flush.
-    #[must_use]
-    pub fn has_compressed_format(&self) -> bool {
-        Format::Compression <= self.shared().flushed.lock().format
     }
 
     /// Returns a histogram of flush latencies.

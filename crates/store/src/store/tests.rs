@@ -106,7 +106,7 @@ fn no_lock_is_held_while_values_are_fetched() {
     let probe = cold_store();
     assert_eq!(probe.store.range(&of_the_key()).unwrap().kvs[0].value, "v");
     let txn = TxnRequest { success: vec![RequestOp::Range(of_the_key())], ..TxnRequest::default() };
-    assert_eq!(probe.store.txn_read(&txn).unwrap().responses.len(), 1);
+    assert_eq!(probe.store.txn_read_within(&txn, ReadBounds::NONE).unwrap().responses.len(), 1);
     assert_eq!(probe.watch.reads.load(Ordering::Relaxed), 2);
     assert_eq!(probe.watch.locked.load(Ordering::Relaxed), 0);
 }

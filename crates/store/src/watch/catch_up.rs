@@ -64,21 +64,7 @@ impl Store {
         watcher: WatcherId,
         bytes_max: usize,
     ) -> Result<MissedEvents, StoreError> {
-        self.read_missed_within(watcher, ReadBounds { bytes_max, ..ReadBounds::NONE })
-    }
-
-    /// Like [`read_missed`](Self::read_missed), but with cancellation. A canceled read returns a
-    /// shorter, possibly empty batch, after which the watcher can continue.
-    ///
-    /// # Errors
-    ///
-    /// Same as [`read_missed`](Self::read_missed).
-    pub fn read_missed_within(
-        &self,
-        watcher: WatcherId,
-        bounds: ReadBounds<'_>,
-    ) -> Result<MissedEvents, StoreError> {
-        self.read_missed_in_parts(watcher, bounds, usize::MAX)
+        self.read_missed_in_parts(watcher, ReadBounds { bytes_max, ..ReadBounds::NONE }, usize::MAX)
     }
 
     /// Like [`read_missed_within`](Self::read_missed_within), but a revision whose events

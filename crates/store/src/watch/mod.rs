@@ -376,12 +376,6 @@ impl Store {
         hub.recent_bytes_max = bytes_max / RECENT_DIVISOR;
     }
 
-    /// Returns the number of watchers.
-    #[must_use]
-    pub fn watcher_count(&self) -> usize {
-        self.watchers().hub.lock().watcher_count()
-    }
-
     /// Returns statistics on streams, watchers and pending events.
     #[must_use]
     pub fn watch_counts(&self) -> WatchCounts {

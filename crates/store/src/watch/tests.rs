@@ -267,7 +267,7 @@ fn check_random_watchers(revision_bytes_max: usize) -> usize {
         }
         drop(clients);
         assert_eq!(harness.store.oldest_pin(), None);
-        assert_eq!(harness.store.watcher_count(), 0);
+        assert_eq!(harness.store.watchers().hub.lock().watcher_count(), 0);
         let hub = format!("{:?}", harness.store.watchers().hub.lock());
         assert!(hub.contains("watchers: 0"), "{hub}");
     }
@@ -486,7 +486,7 @@ fn a_canceled_history_read_stops_at_once() {
         .watch(&harness.store, WatchRequest { key, range_end, start_revision: 2, prev_kv: false });
     let Some(Told::Behind(id)) = client.stream.take(300) else { panic!("the watcher is behind") };
     let canceled = ReadBounds { is_wanted: &|| false, ..ReadBounds::NONE };
-    let missed = harness.store.read_missed_within(id, canceled).unwrap();
+    let missed = harness.store.read_missed_in_parts(id, canceled, usize::MAX).unwrap();
     assert!(missed.events.is_empty() && !missed.is_complete());
     client.stream.go_on(id, &missed);
     while client.take(&harness.store) {}

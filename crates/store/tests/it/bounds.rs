@@ -44,7 +44,7 @@ fn a_step_is_measured_in_bytes() {
     assert!(20 <= steps.get(), "{} steps", steps.get());
     steps.set(0);
     let response = store.txn_read_within(&repeated_ranges(3), bounds).unwrap();
-    assert_eq!(response, store.txn_read(&repeated_ranges(3)).unwrap());
+    assert_eq!(response, store.txn_read_within(&repeated_ranges(3), ReadBounds::NONE).unwrap());
     assert!(60 <= steps.get(), "{} steps", steps.get());
 }
 

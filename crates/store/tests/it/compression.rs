@@ -104,7 +104,7 @@ fn exported(store: &Store, live: &WatchStream) -> Vec<KeyValue> {
         pairs.push(event);
         Ok(())
     };
-    store.snapshot().unwrap().keys(&mut back_up).unwrap();
+    store.snapshot().unwrap().scan_keys(false, &|| true, &mut back_up).unwrap();
     pairs.0
 }
 
@@ -174,7 +174,6 @@ fn the_format_version_rises_with_the_first_compressed_value() {
         apply_compressed(&leader, &Request::Put(put("k", &"v".repeat(len)))).unwrap();
         leader.flush().unwrap();
         observed::copy(&leader, &follower).unwrap();
-        assert_eq!(follower.has_compressed_format(), expected == 4);
         for disk in &disks {
             let mut version = [0];
             disk.open(Path::new("/kv/STATE")).unwrap().read_at(16, &mut version).unwrap();

@@ -1,8 +1,6 @@
 //! Exporting a store to a backup, and restoring it.
 
-use std::io::Cursor;
-
-use kontiki_store::{LeaseCommand, SnapshotBuilder, Store, StoreCommand, StoredEvent};
+use kontiki_store::{LeaseCommand, Store, StoreCommand, StoreLoader, StoredEvent};
 
 use crate::support::{
     self, apply_delete, apply_put, delete, disk::MemoryDisk, put, quiet, range, read,
@@ -25,23 +23,23 @@ fn exported_keys_can_be_restored() {
     support::apply(&store, &kontiki_store::Request::Put(leased)).unwrap();
 
     let snapshot = store.snapshot().unwrap();
-    let leases = snapshot.leases().unwrap();
+    let leases = snapshot.live_keys(&|| true).unwrap().leases();
     let leases = leases.iter().map(|lease| (lease.id, lease.ttl));
     let revision = snapshot.revision() + 100;
-    let mut builder = SnapshotBuilder::new(Cursor::new(Vec::new()), revision, leases).unwrap();
+    let disk = MemoryDisk::default();
+    let mut loader = StoreLoader::new(open(&disk), revision, leases).unwrap();
     let mut keys = Vec::new();
     snapshot
-        .keys(&mut |event: StoredEvent<'_>, place| {
+        .scan_keys(false, &|| true, &mut |event: StoredEvent<'_>, place| {
             keys.push(String::from_utf8(event.key.to_vec()).unwrap());
-            builder.put(event, place)
+            loader.put(event, place).map_err(std::io::Error::other)
         })
         .unwrap();
     assert_eq!(keys, ["a", "b", "", "c"]);
-    let (mut bytes, at) = builder.finish().unwrap();
+    loader.finish().unwrap();
 
-    let other = open(&MemoryDisk::default());
-    other.restore(at, &mut bytes).unwrap();
-    assert_eq!((other.applied(), other.revision()), (at, revision));
+    let other = open(&disk);
+    assert_eq!((other.applied(), other.revision()), ((1, 1), revision));
     assert_eq!(other.lease_keys(7), ["c"]);
     for key in ["a", "b", "", "c", "gone"] {
         let (was, is) = (read(&store, &range(key, "")), read(&other, &range(key, "")));

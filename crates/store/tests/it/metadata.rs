@@ -197,7 +197,7 @@ fn snapshots_freeze_and_replace_the_tables() {
         run(&source, &commands[..applied]);
         let snapshot = source.snapshot().unwrap();
         apply(&source, update(&[("later", Some("x"))]));
-        assert_eq!(snapshot.metadata().unwrap(), expected.0);
+        assert_eq!(snapshot.live_keys(&|| true).unwrap().metadata(), expected.0);
         let mut encoded = Vec::new();
         snapshot.write_to(&mut encoded).unwrap();
 

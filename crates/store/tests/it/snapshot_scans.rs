@@ -128,7 +128,7 @@ fn a_large_deletion_is_never_held_whole() {
     let mut snapshot = store.snapshot().unwrap();
     for is_flushed in [false, true] {
         assert!(!is_flushed || snapshot.make_durable());
-        let mut keys = snapshot.live_keys(&|| true).unwrap().with_final_deletions();
+        let mut keys = snapshot.live_keys(&|| true).unwrap();
         let mut found = Vec::new();
         let unflushed = keys.memory_bytes();
         assert_eq!(is_flushed, unflushed < 1 << 20);

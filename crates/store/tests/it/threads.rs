@@ -6,8 +6,8 @@ use std::{
 };
 
 use kontiki_store::{
-    CompactRequest, PutRequest, RangeRequest, Request, RequestOp, Response, ResponseOp, Store,
-    StoreError, StoreOptions, TxnRequest,
+    CompactRequest, PutRequest, RangeRequest, ReadBounds, Request, RequestOp, Response, ResponseOp,
+    Store, StoreError, StoreOptions, TxnRequest,
 };
 
 use crate::support::{StopOnDrop, TIMEOUT, bytes, delete, put, range, read};
@@ -78,7 +78,7 @@ fn concurrent_reads_see_transactions_atomically() {
 fn check_pairs(store: &Store, key: u64, last: i64) -> i64 {
     let ops = ["left", "right"].map(|side| RequestOp::Range(range(&format!("{side}{key}"), "")));
     let txn = TxnRequest { success: ops.to_vec(), ..TxnRequest::default() };
-    let response = store.txn_read(&txn).unwrap();
+    let response = store.txn_read_within(&txn, ReadBounds::NONE).unwrap();
     let [ResponseOp::Range(left), ResponseOp::Range(right)] = &response.responses[..] else {
         panic!("{response:?}")
     };

@@ -3,7 +3,7 @@
 
 use kontiki_store::{
     Compare, CompareResult, CompareTarget, DeleteRangeRequest, PutRequest, RangeRequest,
-    RequestError, RequestOp, ResponseOp, Store, TXN_OPS_MAX, TxnRequest, TxnResponse,
+    ReadBounds, RequestError, RequestOp, ResponseOp, Store, TXN_OPS_MAX, TxnRequest, TxnResponse,
 };
 
 use crate::support::{
@@ -38,7 +38,7 @@ fn guard(key: &str, result: CompareResult, target: CompareTarget) -> Compare {
 /// Evaluates comparisons with a transaction that has no operations.
 fn holds(store: &Store, compare: Vec<Compare>) -> bool {
     let request = TxnRequest { compare, ..TxnRequest::default() };
-    let read = store.txn_read(&request).unwrap();
+    let read = store.txn_read_within(&request, ReadBounds::NONE).unwrap();
     assert_eq!(apply_txn(store, &request), Ok(read.clone()), "reading and applying must agree");
     read.succeeded
 }
@@ -273,7 +273,10 @@ fn a_negative_revision_below_the_compact_revision_is_compacted() {
     assert_eq!(apply_txn(&store, &txn(vec![at("k", -2)])), Err("Compacted"));
     apply_compact(&store, 0).unwrap();
     assert_eq!(apply_txn(&store, &txn(vec![at("k", -1)])), Err("Compacted"));
-    assert_eq!(rejection(&store.txn_read(&txn(vec![at("k", -1)])).unwrap_err()), "Compacted");
+    assert_eq!(
+        rejection(&store.txn_read_within(&txn(vec![at("k", -1)]), ReadBounds::NONE).unwrap_err()),
+        "Compacted"
+    );
 }
 
 #[test]

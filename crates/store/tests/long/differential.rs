@@ -136,7 +136,10 @@ impl Harness {
     fn read(&mut self) {
         if self.rng.one_in(3) {
             let txn = generate::read_only_txn(&mut self.rng, self.model.revision);
-            let response = self.store().txn_read(&txn).map_err(|error| rejection(&error));
+            let response = self
+                .store()
+                .txn_read_within(&txn, ReadBounds::NONE)
+                .map_err(|error| rejection(&error));
             assert_eq!(response, self.model.txn_read(&txn), "{txn:?}");
             let paged = self.store().txn_read_deferred(&txn).map(|unread| {
                 let Response::Txn(mut response) = unread.response().clone() else { panic!() };

@@ -67,7 +67,7 @@ impl Uploader {
         let uploading = Arc::new(()); // dropped with this future
         let wanted = Arc::downgrade(&uploading);
         let scan = self.run_blocking(move |_| state.live_keys(&|| 0 < wanted.strong_count()));
-        let mut remaining = Some(scan.await?.map_err(UploadError::Store)?.with_final_deletions());
+        let mut remaining = Some(scan.await?.map_err(UploadError::Store)?);
         while let Some(keys) = remaining {
             let (is_first, bytes_max) = (manifest.parts == 0, self.object_bytes);
             let records;
