@@ -67,7 +67,7 @@ impl Store {
         self.read_missed_in_parts(watcher, ReadBounds { bytes_max, ..ReadBounds::NONE }, usize::MAX)
     }
 
-    /// Like [`read_missed_within`](Self::read_missed_within), but a revision whose events
+    /// Like [`read_missed`](Self::read_missed), but it can be canceled, and a revision whose events
     /// [cost](WatchEvent::cost) more than about `revision_bytes_max` forms a batch of its own. That
     /// batch has no events, and is read from [`MissedEvents::oversized`].
     ///

@@ -195,6 +195,7 @@ impl Hub {
         self.revision
     }
 
+    #[cfg(test)]
     pub(super) fn watcher_count(&self) -> usize {
         self.watchers.len()
     }
