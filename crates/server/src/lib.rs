@@ -33,10 +33,11 @@
 //! }
 //! ```
 //!
-//! The crate is layered; `ARCHITECTURE.md` in the repository describes each layer. Only [`status`]
+//! The crate is layered; `ARCHITECTURE.md` in the repository describes each layer. Only `status`
 //! contains etcd's error strings.
 
 mod api;
+#[doc(hidden)]
 pub mod archive;
 mod audit;
 mod config;
@@ -51,16 +52,13 @@ mod shutdown;
 #[doc(hidden)]
 pub mod simulation;
 mod state;
+#[doc(hidden)]
 pub mod status;
 mod storage;
 mod tasks;
 mod telemetry;
 
-pub use api::http::page;
 pub use audit::{AuditLog, AuditOptions, AuditWriter};
-/// For the command line. It is not a stable API.
-#[doc(hidden)]
-pub use config::Url;
 pub use config::{
     ConfigError, ServerConfig,
     faults::Faults,
@@ -68,31 +66,31 @@ pub use config::{
     member_names::MemberNames,
     options::{
         ArchiveOptions, AutoCompaction, InvalidPassword, JwtOptions, Password, ServerOptions,
+        WebPage,
     },
     reloader::CertificateReloader,
 };
 pub use error::{EtcdDataError, RecoverError, RepairError, ServerFault, ShutdownError, StartError};
-/// For `kontiki pod`, which must decide as the server does. It is not a stable API.
-#[doc(hidden)]
-pub use kontiki::unstable::lifecycle::join;
-pub use kontiki::with_causes;
 pub use kontiki_tls as tls;
-/// For `kontiki serve`, which configures its allocator. It is not a stable API.
+pub use server::{RunningServer, Server, witness::RunningWitness};
+// For the command line and the simulator. These items can change in any release.
 #[doc(hidden)]
-pub use memory::{allocator::register_allocator, detection::detected_hard_limit};
-pub use proto::API_VERSION;
-pub use server::{
-    RunningServer, Server,
-    inspect::{
-        BackupHash, backup_users,
-        member::{Origin, has_member_at},
+pub use {
+    api::http::page,
+    config::Url,
+    kontiki::{unstable::lifecycle::join, with_causes},
+    memory::{allocator::register_allocator, detection::detected_hard_limit},
+    server::{
+        inspect::{
+            BackupHash, backup_users,
+            member::{Origin, has_member_at},
+        },
+        rebuild::{Rebuild, RebuildError, Rebuilt, Survivor},
+        restore::{BackupError, BackupSummary, Restore, Restored, adoption::EtcdDirectory},
     },
-    rebuild::{Rebuild, RebuildError, Rebuilt, Survivor},
-    restore::{BackupError, BackupSummary, Restore, Restored, adoption::EtcdDirectory},
-    witness::RunningWitness,
+    state::machine::import::HistoryHash,
+    telemetry::metrics,
 };
-pub use state::machine::import::HistoryHash;
-pub use telemetry::metrics;
 
 /// Compiles the code block of the guide.
 #[cfg(doctest)]

@@ -3,7 +3,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use clap::{ArgAction, Args, ValueEnum};
-use kontiki_server::{ServerConfig, ServerOptions, Url, page::WebPage};
+use kontiki_server::{ServerConfig, ServerOptions, Url, WebPage};
 use tracing::level_filters::LevelFilter;
 
 use tracing_appender::non_blocking::WorkerGuard;

@@ -109,7 +109,7 @@ impl Archive {
     /// # Errors
     ///
     /// Fails if the archive is unreachable.
-    pub async fn timeline_names(&self) -> Result<Vec<String>, ArchiveError> {
+    pub(crate) async fn timeline_names(&self) -> Result<Vec<String>, ArchiveError> {
         let mut names = self.destination.directories().await.map_err(ArchiveError::Destination)?;
         names.retain(|name| format::is_timeline(name));
         names.sort();

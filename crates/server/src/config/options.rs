@@ -95,7 +95,7 @@ pub struct ServerOptions {
     /// `--peer-auto-tls`: generates a peer certificate if none is configured. Peer connections are
     /// then encrypted but not authenticated.
     pub peer_auto_tls: bool,
-    /// `--force-new-cluster`: runs a [`Rebuild`](crate::Rebuild) at startup, which can lose data. It
+    /// `--force-new-cluster`: runs `kontiki rebuild` at startup, which can lose data. It
     /// has no effect if it was also set at the previous start, or if the data was just restored.
     pub forces_new_cluster: bool,
     /// `--scope`: the environment that the data directory belongs to. See

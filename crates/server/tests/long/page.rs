@@ -9,9 +9,7 @@ use std::{
 };
 
 use kontiki_server::{
-    Server, ServerConfig, ServerOptions,
-    page::{WebPage, page_file},
-    tls::make_certificates,
+    Server, ServerConfig, ServerOptions, WebPage, page::page_file, tls::make_certificates,
 };
 use kontiki_test_support::raw;
 use serde_json::{Value, json};

@@ -15,13 +15,12 @@ use http::{
 };
 
 use crate::{
-    config::Url,
+    config::{Url, options::WebPage},
     net::grpc::{Body, Request, Response},
     state::service::Service,
 };
 
 pub use super::host::authority;
-pub use crate::config::options::WebPage;
 pub use files::{PageFile, page_file};
 
 /// Serves a web UI request. Returns `None` for other requests, or if the UI is disabled.
