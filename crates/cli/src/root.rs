@@ -3,7 +3,7 @@
 use std::{env, ffi::OsString};
 
 use clap::{Args as _, CommandFactory as _, Parser, Subcommand};
-use kontiki_server::API_VERSION;
+use kontiki_server::proto::API_VERSION;
 
 #[cfg(feature = "sim")]
 use crate::simulator::{labs, sim};
