@@ -32,7 +32,7 @@ fn restore(servers: &Servers, index: usize, backup: &str) {
 }
 
 /// Returns three unstarted members, restored from the backup of an empty store.
-async fn restored_founders() -> Servers {
+pub(crate) async fn restored_founders() -> Servers {
     let mut source = Servers::unstarted_with(1);
     source.start_all().await;
     let backup = source.dir.path().join("backup.db");

@@ -10,6 +10,7 @@ use std::{fs, path::Path, time::Instant};
 use etcd_client::PutOptions;
 use kontiki_test_support::incompressible;
 
+pub(crate) use self::founding::restored_founders;
 use crate::{
     load::{CLIENTS, GAP_MAX, Load},
     servers::{Servers, assert_within, binary, end_of, kontiki, run, shared, until},

@@ -10,6 +10,7 @@ use super::{
 };
 use crate::{
     failing_disk::FailingDisk,
+    released::restored_founders,
     servers::{Servers, run, shared, until},
 };
 
@@ -140,31 +141,47 @@ fn a_write_behind_a_revocation_in_the_log_is_rejected() {
         let mut servers = Servers::unstarted();
         let disks: Vec<_> = (0..3).map(|index| FailingDisk::below(&mut servers, index)).collect();
         start(&mut servers, &[STABLE_LEADER]).await;
-        let leader = servers.leader().await;
-        let followers = [1, 2].map(|offset| &disks[(leader + offset) % 3]);
-        let root = enable_auth(&Api::at(&servers, leader)).await;
-        let app = root.login("app", "app").await.unwrap();
-        let pending = async |count| {
-            until("pending proposals", async || {
-                (count <= metric(&servers, leader, "etcd_server_proposals_pending").await?)
-                    .then_some(())
-            })
-            .await;
-        };
-        followers.iter().for_each(|disk| disk.stall());
-        let put = async {
-            pending(1).await;
-            app.put("app/k", "x").await
-        };
-        let resume = async {
-            pending(2).await;
-            followers.iter().for_each(|disk| disk.heal());
-        };
-        let (revoked, put, ()) = tokio::join!(root.revoke_app(), put, resume);
-        revoked.unwrap();
-        assert_eq!(put.unwrap_err(), "permission denied");
-        assert_eq!(root.count("app/", false).await, Ok(0));
+        assert_revocation_stops_pending_write(&servers, &disks).await;
     });
+}
+
+#[test]
+fn a_restored_cluster_with_a_missing_member_checks_permissions_at_apply() {
+    let _shared = shared();
+    run(Box::pin(async {
+        let mut servers = restored_founders().await;
+        let disks: Vec<_> = (0..2).map(|index| FailingDisk::below(&mut servers, index)).collect();
+        servers.mark_removed(2); // it never starts, but remains a voter
+        start(&mut servers, &[STABLE_LEADER]).await;
+        assert_revocation_stops_pending_write(&servers, &disks).await;
+    }));
+}
+
+/// `disks` are those of the running members.
+async fn assert_revocation_stops_pending_write(servers: &Servers, disks: &[FailingDisk]) {
+    let leader = servers.leader().await;
+    let followers = || (0..disks.len()).filter(|&index| index != leader).map(|index| &disks[index]);
+    let root = enable_auth(&Api::at(servers, leader)).await;
+    let app = root.login("app", "app").await.unwrap();
+    let pending = async |count| {
+        until("pending proposals", async || {
+            (count <= metric(servers, leader, "etcd_server_proposals_pending").await?).then_some(())
+        })
+        .await;
+    };
+    followers().for_each(|disk| disk.stall());
+    let put = async {
+        pending(1).await;
+        app.put("app/k", "x").await
+    };
+    let resume = async {
+        pending(2).await;
+        followers().for_each(|disk| disk.heal());
+    };
+    let (revoked, put, ()) = tokio::join!(root.revoke_app(), put, resume);
+    revoked.unwrap();
+    assert_eq!(put.unwrap_err(), "permission denied");
+    assert_eq!(root.count("app/", false).await, Ok(0));
 }
 
 #[test]
