@@ -161,7 +161,8 @@ impl Store {
         let watch_events = state.watch_events.take(shared);
         shared.stats.update(&state);
         let publisher = Publisher::of(&self.watchers);
-        drop(state);
+        // Otherwise the next batch could take the lock again before any waiting reader has run.
+        RwLockWriteGuard::unlock_fair(state);
         publisher.publish(revision, watch_events);
         shared.wake_writer(bytes);
     }
