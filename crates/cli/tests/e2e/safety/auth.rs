@@ -151,8 +151,11 @@ fn a_restored_cluster_with_a_missing_member_checks_permissions_at_apply() {
     run(Box::pin(async {
         let mut servers = restored_founders().await;
         let disks: Vec<_> = (0..2).map(|index| FailingDisk::below(&mut servers, index)).collect();
-        servers.mark_removed(2); // it never starts, but remains a voter
-        start(&mut servers, &[STABLE_LEADER]).await;
+        servers.set_flag(STABLE_LEADER);
+        (0..2).for_each(|index| servers.start(index));
+        for index in 0..2 {
+            servers.until_ready(index).await;
+        }
         assert_revocation_stops_pending_write(&servers, &disks).await;
     }));
 }
