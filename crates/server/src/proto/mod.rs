@@ -8,7 +8,7 @@ pub(crate) mod key_value;
 macro_rules! package {
     ($name:ident, $file:literal $(, $lint:path)*) => {
         #[doc(hidden)]
-        $(#[allow($lint, reason = "generated code")])*
+        $(#[expect($lint, reason = "generated code")])*
         pub mod $name {
             include!(concat!(env!("OUT_DIR"), "/", $file));
         }
