@@ -186,14 +186,17 @@ impl<'a> EtcdPeers<'a> {
     async fn probe(&self, url: &str) -> Option<Vec<Member>> {
         let address = Url::parse(url).tcp_address().ok()?;
         // A Kontiki peer would log the HTTP request as a misdirected client.
-        self.check_foreign(&address).await?;
+        self.check_foreign(address).await?;
         // It may have started just now, so ask again once something listens.
-        time::timeout(PROBE_TIMEOUT, TcpStream::connect(&address)).await.ok()?.ok()?;
-        self.check_foreign(&address).await?;
+        time::timeout(PROBE_TIMEOUT, TcpStream::connect(address)).await.ok()?.ok()?;
+        self.check_foreign(address).await?;
         let tls = self.tls.filter(|_| Url::parse(url).is_tls());
         let mut response = Vec::new();
         // The headers are proof enough, even if the body does not follow.
-        drop(time::timeout(PROBE_TIMEOUT, request_members(address, tls, &mut response)).await);
+        drop(
+            time::timeout(PROBE_TIMEOUT, request_members(address.to_owned(), tls, &mut response))
+                .await,
+        );
         members_in(&response)
     }
 

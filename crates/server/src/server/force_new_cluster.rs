@@ -5,7 +5,7 @@
 
 use std::path::Path;
 
-use crate::{Rebuild, ServerOptions, StartError, config::ConfigError, storage::data_dir::Marker};
+use crate::{Rebuild, ServerOptions, StartError, storage::data_dir::Marker};
 
 /// Rebuilds the cluster if the flag is new since the last start. Performs blocking I/O.
 pub(super) fn apply(

@@ -22,7 +22,6 @@ use super::{
     check::Model,
     client::Client,
     cluster::{Cluster, Load, Phase},
-    coverage::Covered,
     draw::Parameters,
     executor::{Executor, Scheduler},
     founding,

@@ -29,7 +29,7 @@ pub(crate) fn encode(position: &Position, mut tables: Tables) -> io::Result<Vec<
         prev_frame_seq: 0,
     };
 
-    let mut snapshot = Vec::from(encode_header(position, 1)?);
+    let mut snapshot = encode_header(position, 1)?;
     snapshot.push(SEGMENT);
     snapshot.extend(segment.encode());
     snapshot.extend((frame.len() as u64).to_le_bytes());

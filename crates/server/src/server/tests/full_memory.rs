@@ -12,10 +12,9 @@ use tokio::time;
 
 use super::fixture::{Member, TIMEOUT, commit, compact, start_cluster, until};
 use crate::{
-    ServerConfig, ServerOptions,
     memory::Limits,
     proto::etcdserverpb::{AlarmMember, AlarmType},
-    server::{RunningServer, Server},
+    server::RunningServer,
     state::{machine::restrictions, service::Service},
     status::{Failure, Refusal},
     storage::repair,

@@ -339,7 +339,7 @@ mod tests {
         for _ in 0..300 {
             status.applied_index = Index(status.applied_index.get() + u64::from(gets_entries));
             clock.confirm_current(async { passes_barriers.then_some(status.applied_index) }).await;
-            clock.sample(&status, true);
+            clock.sample(&status);
             time::advance(Duration::from_millis(100)).await;
         }
         60 - clock.remaining(1).unwrap().as_secs()
@@ -386,7 +386,7 @@ mod tests {
                         clock.on_term(term);
                     }
                     clock.confirm_current(async { commits.then_some(status.applied_index) }).await;
-                    clock.sample(&status, true);
+                    clock.sample(&status);
                     if clock.expired(is_leader).is_some() {
                         return Some(self.started.elapsed());
                     }
