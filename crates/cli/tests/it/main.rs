@@ -10,5 +10,3 @@ mod failover;
 mod servers;
 #[path = "../support/writers.rs"]
 mod writers;
-
-use kontiki_test_support::raw;
