@@ -11,7 +11,7 @@ mod two_sites;
 use std::{collections::BTreeSet, fs, ops::RangeInclusive};
 
 use crate::servers::alone;
-use hosts::{Hosts, Outcome, poll, real_etcd_dir};
+use hosts::{Hosts, Outcome, poll};
 use manual::{Block, blocks};
 
 const DEPLOYMENT: &str = "operations/deployment.md";
@@ -325,7 +325,6 @@ fn the_documented_rollback_to_etcd_is_exact() {
     let before = state(&mut operator);
 
     operator.follow(MIGRATION, "Roll back to etcd", 0..=3);
-    if real_etcd_dir().is_none() {}
     let output = operator.follow(MIGRATION, "Roll back to etcd", 4..=u32::MAX);
     assert!(output.contains("\"Count\" : 2"), "{output}");
     assert_eq!(state(&mut operator), before);

@@ -5,7 +5,7 @@ mod impostors;
 
 use etcd_client::WatchOptions;
 
-use crate::servers::{Servers, end_of, kontiki, run, shared, until};
+use crate::servers::{Servers, kontiki, run, shared, until};
 
 /// Waits until the server responds, and returns its cluster ID.
 async fn cluster_id(servers: &Servers, index: usize) -> u64 {

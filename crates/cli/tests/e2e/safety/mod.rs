@@ -9,7 +9,7 @@ mod locks;
 mod readiness;
 mod tokens;
 
-use crate::servers::{Links, Servers, until};
+use crate::servers::{Links, Servers};
 use client::{Api, http_get};
 
 /// For scenarios that an election on a busy machine would disrupt.
