@@ -45,12 +45,6 @@ impl RaftCore {
         self.reports.request(&self.node)
     }
 
-    /// Withdraws an [`Input::ExtensionUnsupported`](crate::Input::ExtensionUnsupported), because the
-    /// peer has been upgraded. Periodic reports reveal that without this call.
-    pub fn note_extension_supported(&mut self, id: NodeId) {
-        self.reports.note_supported(id);
-    }
-
     /// Announces whether the state machine has found corruption in its data. While it has, the other
     /// members do not count this node as a copy, and it avoids the leadership. It keeps the entries that they lack regardless of
     /// [`log_bytes_max`](crate::Config::log_bytes_max), unless its disk is full.

@@ -233,10 +233,6 @@ impl Reports {
         node.options.reporting == Some(Reporting::Periodic) && self.is_supported_by(node, id)
     }
 
-    pub(super) fn note_supported(&mut self, id: NodeId) {
-        self.unsupported.remove(&id);
-    }
-
     /// Records that `id` cannot receive extensions. Returns whether that was unknown.
     pub(super) fn note_unsupported(&mut self, id: NodeId) -> bool {
         self.peers.remove(&id);

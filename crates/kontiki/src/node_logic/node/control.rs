@@ -50,11 +50,6 @@ impl<'a> Control<'a> {
         self.0.set_write_window(bytes);
     }
 
-    /// See [`RaftCore::note_extension_supported`].
-    pub(crate) fn note_extension_supported(self, id: NodeId) {
-        self.0.note_extension_supported(id);
-    }
-
     /// See [`RaftCore::set_snapshot_bytes`].
     pub(crate) fn set_snapshot_bytes(self, bytes: u64) {
         self.0.set_snapshot_bytes(bytes);
