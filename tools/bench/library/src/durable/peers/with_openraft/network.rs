@@ -80,7 +80,7 @@ impl Network {
     }
 
     fn send(&self, to: u64, frame: &Frame) {
-        self.outbox.send(to, postcard::to_stdvec(frame).expect("a frame can be encoded"));
+        self.outbox.send(to, postcard::to_vec(frame).expect("a frame can be encoded"));
     }
 
     pub fn serve(&self, listener: TcpListener, raft: Raft) -> io::Result<()> {

@@ -37,7 +37,7 @@ impl DurableLog {
 }
 
 fn encode(record: &impl Serialize) -> io::Result<Vec<u8>> {
-    postcard::to_stdvec(record).map_err(io::Error::other)
+    postcard::to_vec(record).map_err(io::Error::other)
 }
 
 impl RaftLogStorage<T> for DurableLog {
