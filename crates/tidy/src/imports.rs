@@ -36,6 +36,8 @@ pub fn imports(src: &str, files: &[File]) -> BTreeSet<Import> {
     for module in globbed {
         reexports.extend(exports.remove(&module).unwrap_or_default());
     }
+    // A function may have the name of a module, as `kontiki_sim::check` does.
+    reexports.retain(|name, _| !top_level.contains(name));
     let resolve = |Import { from, to }| match reexports.get(&to) {
         Some(origin) => top_level.contains(origin).then(|| Import { from, to: origin.clone() }),
         None => Some(Import { from, to }),

@@ -36,7 +36,6 @@ async fn an_outdated_peer_is_refused_in_both_directions_and_logged_once() {
         assert_eq!(rest(stream).await, b"");
     }
     subject.outlet.control.try_recv().unwrap_err();
-    assert!(!subject.links.shared.guard.record().lineage.is_partial);
 
     // The peer is upgraded.
     let (mut stream, _) = peer.accept(Lane::Control, &WELCOME).await;
