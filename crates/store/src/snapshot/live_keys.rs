@@ -224,7 +224,8 @@ mod tests {
     use super::*;
     use crate::{DeleteRangeRequest, PutRequest, Request, Store, StoreCommand, StoreOptions};
 
-    /// Applies random puts and deletions. Returns the store and its live keys by revision.
+    /// Applies random puts and deletions. Returns the store, and by revision its live keys and a
+    /// final deletion.
     fn random_store(seed: u64) -> (Store, BTreeMap<i64, (Bytes, usize)>) {
         let options = StoreOptions { background: false, ..StoreOptions::default() };
         let store = Store::in_memory(options).unwrap();
@@ -233,10 +234,15 @@ mod tests {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             usize::try_from(state >> 33).unwrap() % bound
         };
+        let mut last_deletion = None;
         for index in 1..=300 {
             let key = Bytes::from(format!("k{}", random(40)));
+            let existed = model.values().any(|(known, _)| *known == key);
             model.retain(|_, (known, _)| *known != key);
             let request = if random(4) == 0 {
+                if existed {
+                    last_deletion = Some((store.revision() + 1, (key.clone(), 0)));
+                }
                 Request::DeleteRange(DeleteRangeRequest { key, ..Default::default() })
             } else {
                 let bytes = random(60_000);
@@ -251,6 +257,7 @@ mod tests {
                 store.flush().unwrap();
             }
         }
+        model.extend(last_deletion.filter(|(revision, _)| *revision == store.revision()));
         (store, model)
     }
 
