@@ -213,7 +213,7 @@ async fn request_retries_constantly(seed: u64) {
         }));
     }
     world.run_for(Duration::from_secs(10)).await;
-    assert!(undisturbed < 2 * writes.get(), "{writes:?} of {undisturbed}");
+    assert!(4 * undisturbed < 5 * writes.get(), "{writes:?} of {undisturbed}");
     assert!(15 < answers.get(), "{answers:?}");
 }
 
