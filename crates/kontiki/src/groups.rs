@@ -6,6 +6,5 @@
 pub use kontiki_log::shared::{GroupId, HostId};
 
 pub use crate::multi::{
-    GroupError, Host, HostBuilder, HostEvent, HostEvents, HostStatus, Machines, PeerStatus,
-    Placement, RecoveryReport,
+    HostBuilder, HostEvents, HostStatus, Machines, PeerStatus, Placement, RecoveryReport,
 };

@@ -4,7 +4,6 @@
 
 pub use kontiki_raft::{
     Health, MemberHealth, Problem, ProgressState, ProgressStatus, Redundancy, Slowness, SoftState,
-    Tolerance,
 };
 
 pub use crate::node_logic::status::NodeIdentity;

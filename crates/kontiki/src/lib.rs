@@ -87,8 +87,8 @@
 //! The node logic is deterministic and performs no I/O. It combines the protocol from `kontiki-raft`
 //! with request tracking. [`Raft`] drives that logic from one tokio task, with
 //! dedicated threads for the log and the state machine. The deterministic simulator runs the same
-//! logic. You can replace the log ([`LogStore`]), the network ([`Transport`]), the clock
-//! ([`Clock`]) and the file system ([`Disk`]).
+//! logic. You can replace the log ([`LogStore`]), the network ([`transport::Transport`]), the clock
+//! ([`clock::Clock`]) and the file system ([`Disk`]).
 //!
 //! # Further reading
 //!
@@ -134,24 +134,30 @@ mod typed;
 #[doc(hidden)]
 pub mod unstable;
 
-pub use api::{builder::Builder, handle::Raft, leadership::Leadership, witness::Witness};
+pub use api::{
+    builder::Builder, client_session::NumberedCommand, feature_levels::FeatureLevels, handle::Raft,
+    leadership::Leadership, witness::Witness,
+};
 pub use error::{
-    Fault, ProposeError, ReadError, Retry, SnapshotError, StartError, TransferError, fence::Fence,
-    with_causes,
+    Fault, LogFailure, ProposeError, ReadError, Retry, SessionError, SnapshotError, StartError,
+    TransferError, fence::Fence, with_causes,
+};
+pub use kontiki_disk::{Disk, RealDisk};
+pub use kontiki_log::{
+    ForceReport, ForceRequest, Identity, IdentityRequest, LogError, LogOptions, force_single_member,
 };
 pub use kontiki_raft::{
-    Bytes, Change, ChangeError, ChangeSet, Config, ConfigError, EntryId, Index, Member, MemberRole,
-    Membership, NodeId, ReadMode, Rejection, Role, Term,
+    Bytes, Change, ChangeError, ChangeSet, Config, ConfigError, Entry, EntryId, Index, Member,
+    MemberRole, Membership, NodeId, ReadMode, Recovered, Rejection, Role, StoreId, Term, Tolerance,
+    WriteBatch,
 };
 #[cfg(feature = "tls")]
 pub use kontiki_tls as tls;
 pub use machine::{Batch, Command, SnapshotWriter, StateMachine};
+pub use multi::{GroupError, Host, HostEvent};
 pub use node_logic::{log::compaction::Compaction, status::Status};
 pub use runtime::request::Applied;
+pub use storage::log_store::{FileLog, LogReader, LogStore, LogWriter, OpenedLog};
+pub use transport::channel::ChannelTransport;
 #[cfg(feature = "serde")]
 pub use typed::{Application, Context, ExecuteError, Typed};
-// The items of these modules are documented there, and also have a path at the root.
-#[doc(no_inline)]
-pub use {
-    clock::*, groups::*, health::*, protocol::*, session::*, state::*, storage::*, transport::*,
-};

@@ -4,6 +4,5 @@
 //! To run Raft in your own event loop, use the crate `kontiki-raft`.
 
 pub use kontiki_raft::{
-    Body, Entry, Envelope, Extension, Message, Payload, Promotion, Purpose, Report, RestoreError,
-    Session,
+    Body, Envelope, Extension, Message, Payload, Promotion, Purpose, Report, RestoreError, Session,
 };

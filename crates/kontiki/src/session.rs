@@ -5,8 +5,7 @@
 //! [guide](crate::guides::reads_and_writes#client-sessions).
 
 pub use crate::{
-    api::client_session::{ClientSession, NumberedCommand},
-    error::SessionError,
+    api::client_session::ClientSession,
     machine::{
         session_batch::SessionBatch,
         sessions::{

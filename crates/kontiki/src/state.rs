@@ -8,7 +8,7 @@ pub use crate::typed::{StoredState, TypedResponse, TypedSnapshot};
 pub use crate::{
     api::{
         async_machine::{AsyncStateMachine, BlockOn},
-        feature_levels::{FeatureLevelTooLow, FeatureLevels, LevelStatement},
+        feature_levels::{FeatureLevelTooLow, LevelStatement},
     },
     machine::{StateHash, applied_hash::AppliedHash, durable_log::DurableLog},
 };

@@ -4,7 +4,7 @@
 pub use kontiki_raft::RaftCore;
 
 use crate::{
-    Applied, Bytes, ProposeError, Raft, StateMachine, Timestamp, runtime::request::Deadline,
+    Applied, Bytes, ProposeError, Raft, StateMachine, clock::Timestamp, runtime::request::Deadline,
 };
 pub use crate::{
     api::handle::unstable::{

@@ -16,7 +16,8 @@ use std::{
 };
 
 use kontiki::{
-    Builder, Command, EntryId, Host, HostBuilder, LogOptions, MemoryDisk, Raft, StateMachine,
+    Builder, Command, EntryId, Host, LogOptions, Raft, StateMachine, groups::HostBuilder,
+    storage::MemoryDisk,
 };
 use kontiki_test_support::free_ports;
 

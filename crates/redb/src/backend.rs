@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use kontiki::DiskFile;
+use kontiki::storage::DiskFile;
 use redb::{BackendError, StorageBackend};
 
 #[derive(Debug)]

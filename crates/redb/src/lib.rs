@@ -84,11 +84,12 @@ use std::{
 };
 
 use kontiki::{
-    Disk, DiskSpace, RealDisk,
+    Disk, RealDisk,
     db::{
         self, Database, Digest, ErrorClass, Interrupt, Never, RowChanges, Rows, Rules, SpaceProbe,
         Step, SyncFn, VerifyFn,
     },
+    storage::DiskSpace,
 };
 pub use redb;
 use redb::{

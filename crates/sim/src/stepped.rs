@@ -10,7 +10,9 @@ use std::{
 };
 
 use kontiki::{
-    AppliedHash, Fault, LogWriter, SnapshotTransfer, StateMachine,
+    Fault, LogWriter, StateMachine,
+    state::AppliedHash,
+    storage::SnapshotTransfer,
     unstable::{
         Answer, Applier, ApplyJob, LogJob, NodeAction, NodeSettings, Resources, SteppedNode,
         SteppedWorkers, StoredRead, lifecycle::open::OpenOptions,

@@ -40,11 +40,12 @@ pub use kontiki;
 #[cfg(feature = "tls")]
 pub use kontiki::tls::Secret;
 use kontiki::{
-    Context, Disk as _, DiskSpace, RealDisk,
+    Context, Disk as _, RealDisk,
     db::{
         self, Database, Digest, ErrorClass, ImportFn, Interrupt, Never, RowChanges, Rows, Rules,
         SpaceProbe, Step, SyncFn, VerifyFn,
     },
+    storage::DiskSpace,
 };
 pub use rusqlite;
 use rusqlite::{Connection, OpenFlags, ffi};

@@ -16,7 +16,7 @@ use std::{
     time::Duration,
 };
 
-use kontiki::DiskSpace;
+use kontiki::storage::DiskSpace;
 use rusqlite::{Connection, ErrorCode, OpenFlags};
 
 use crate::{errors::to_io, files::location::DatabaseFile, is_low};

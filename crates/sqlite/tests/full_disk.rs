@@ -147,7 +147,10 @@ where
             let health = cluster.node(2).health().await.unwrap();
             let is_named = health.member(NodeId(1)).is_some_and(|member| {
                 member.problems.iter().any(|problem| {
-                    matches!(problem, kontiki::Problem::DiskFull | kontiki::Problem::StateStalled)
+                    matches!(
+                        problem,
+                        kontiki::health::Problem::DiskFull | kontiki::health::Problem::StateStalled
+                    )
                 })
             });
             let is_following = status.soft_state.leader.is_some_and(|id| id != NodeId(1));

@@ -2,7 +2,7 @@
 
 use std::{fs, path::PathBuf};
 
-use kontiki::{MemoryLog, Raft, Typed, backup};
+use kontiki::{Raft, Typed, backup, storage::MemoryLog};
 use kontiki_server::{BackupHash, BackupSummary, Restore, ServerConfig};
 
 use crate::{

@@ -159,7 +159,7 @@ async fn list_members(servers: &[Server], client: &ClientArgs) -> Vec<Member> {
 }
 
 fn address(endpoint: &str) -> &str {
-    endpoint.split_once("://").map_or(endpoint, |(_, address)| address)
+    kontiki_server::Url::parse(endpoint).authority()
 }
 
 fn report(answer: &Answer, format: Format, stdout: &mut dyn io::Write) -> Result<(), Failure> {

@@ -300,7 +300,7 @@ impl Settings {
             .filter(|setting| CLIENT_LISTENERS.contains(&setting.flag.as_str()))
             .filter_map(|setting| setting.value.as_ref()?.to_str())
             .flat_map(|urls| urls.split(','))
-            .any(|url| matches!(url.trim().split_once("://"), Some(("https" | "unixs", _))));
+            .any(|url| kontiki_server::Url::parse(url).is_tls());
         if is_requested && !has_tls {
             self.rejections.push(
                 "--client-cert-auth, which --trusted-ca-file implies, requires an https:// URL in \

@@ -16,8 +16,8 @@ use axum::{
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use kontiki::{
-    AcceptError, Streams,
     tls::{Secret, Tls},
+    transport::{AcceptError, Streams},
 };
 use tokio::{net::ToSocketAddrs, time::timeout};
 

@@ -117,7 +117,7 @@ async fn an_upgrade_without_the_secret_is_closed() {
     assert_eq!(status_of("GET /kontiki/peer HTTP/1.1\r\n\r\n").await, 426);
 
     // A plaintext node on the same kind of connection.
-    let streams = kontiki::Streams::new(|address: String| async move {
+    let streams = kontiki::transport::Streams::new(|address: String| async move {
         let mut stream = send(&address, UPGRADE).await;
         assert_eq!(status(&mut stream).await, 101);
         let mut head = Vec::new();

@@ -6,8 +6,9 @@ use kontiki_raft::{EntryId, Index, Membership, StoreId};
 use tokio::runtime::Handle;
 
 use crate::{
-    Batch, Command, DurableLog, SessionBatch, SessionChanges, SessionRows, SnapshotWriter,
-    StateHash, StateMachine,
+    Batch, Command, SnapshotWriter, StateMachine,
+    session::{SessionBatch, SessionChanges, SessionRows},
+    state::{DurableLog, StateHash},
 };
 
 /// A [`StateMachine`] with async methods. Wrap it in [`BlockOn`] to run it.
@@ -161,7 +162,7 @@ pub trait AsyncStateMachine: Send + 'static {
 /// ```rust
 /// use std::io;
 ///
-/// use kontiki::{AsyncStateMachine, Batch, BlockOn, Builder, EntryId, Raft};
+/// use kontiki::{Batch, Builder, EntryId, Raft, state::{AsyncStateMachine, BlockOn}};
 ///
 /// struct Total(u64);
 ///

@@ -15,14 +15,14 @@ use kontiki_raft::{Bytes, Config, NodeId};
 #[cfg(feature = "tls")]
 use crate::transport::tcp::Security;
 use crate::{
-    Clock, Compaction, LogStore, Raft, SessionLimits, SessionResponse, StateMachine, Streams,
-    Transport,
+    Compaction, LogStore, Raft, StateMachine,
     backup::{Source, StateKind, import},
-    clock::lease_drift,
+    clock::{Clock, lease_drift},
     machine::snapshots::SessionCodec,
     node_logic::lifecycle::record::Scope,
     runtime::handle_parts::Adapter,
-    transport::{isolation::Isolation, tcp::Connector},
+    session::{SessionLimits, SessionResponse},
+    transport::{Streams, Transport, isolation::Isolation, tcp::Connector},
 };
 
 type FoundingCheck = Box<dyn FnOnce() -> Result<(), String> + Send + Sync>;
@@ -659,7 +659,7 @@ impl<S: StateMachine> Builder<S> {
     /// Once it has applied the entry before that:
     ///
     /// - Writes and linearizable reads time out. Stale reads work.
-    /// - [`Raft::health`] reports it as [stalled](crate::Problem::StateStalled).
+    /// - [`Raft::health`] reports it as [stalled](crate::health::Problem::StateStalled).
     /// - [`Raft::backup`] needs no read barrier. It fails if this node, or a member that it can reach,
     ///   has applied entry `index`.
     ///

@@ -22,8 +22,9 @@ use super::{
     origin::Recorded,
 };
 use crate::{
-    LogStore, OpenedLog, RecoveredBuilder, StartError, StateMachine,
+    LogStore, OpenedLog, StartError, StateMachine,
     machine::snapshots::{self, Sessions, is_no_space},
+    storage::RecoveredBuilder,
 };
 
 const DIR_NOT_EMPTY: BackupError = BackupError::NotEmpty { what: "the data directory" };

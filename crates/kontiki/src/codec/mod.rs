@@ -28,7 +28,7 @@ use kontiki_raft::{
     RequestVote, RequestVoteReply, Round, Session, SnapshotMeta, Term, VoteKind,
 };
 
-use crate::{CHUNK_BYTES_MAX, SnapshotOffer};
+use crate::storage::{CHUNK_BYTES_MAX, SnapshotOffer};
 
 pub(crate) use extension::is_extension;
 pub use extension::{decode_extension, encode_extension};

@@ -3,7 +3,7 @@
 use std::{error::Error, io, ops::Deref, path::Path, sync::Arc};
 
 use super::{Digest, Interrupt, Rules, SpaceProbe};
-use crate::{Context, DiskSpace};
+use crate::{Context, storage::DiskSpace};
 
 /// The keys and values that the library keeps in a database, in any order.
 pub type Rows = Vec<(Vec<u8>, Vec<u8>)>;

@@ -18,8 +18,10 @@ use super::{
     runner::Runner,
 };
 use crate::{
-    Command, Context, SessionBatch, SessionResponse as _, TypedResponse,
+    Command, Context,
     machine::{applied_hash::mix, session_batch::Fresh},
+    session::{SessionBatch, SessionResponse as _},
+    state::TypedResponse,
     typed::{
         FIRST_VERSION,
         encoding::{Record, foreign},

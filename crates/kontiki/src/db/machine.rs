@@ -20,8 +20,10 @@ use super::{
     syncer::Syncer,
 };
 use crate::{
-    Batch, Builder, Command, SessionBatch, SessionRows, StateHash, StateMachine, TypedResponse,
+    Batch, Builder, Command, StateMachine,
     backup::space::reserve_bytes,
+    session::{SessionBatch, SessionRows},
+    state::{StateHash, TypedResponse},
     typed::{
         FIRST_VERSION,
         encoding::{Record, invalid},

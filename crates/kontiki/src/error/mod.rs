@@ -13,7 +13,7 @@ use kontiki_disk::DiskError;
 use kontiki_raft::{EntryId, Index, NodeId, Rejection, RestoreError, StoreId};
 
 use self::{backup::BackupError, discover::DiscoverError, fence::Fence};
-use crate::HostId;
+use crate::groups::HostId;
 
 /// Where an operator finds the steps to continue from before an entry that no node can apply.
 pub(crate) const ENTRY_PROCEDURE: &str =
@@ -437,7 +437,7 @@ pub enum SessionError {
     /// [`StateMachine::validate`](crate::StateMachine::validate) failed. Nothing was proposed.
     #[error("invalid command: {0}")]
     Invalid(Arc<io::Error>),
-    /// An earlier attempt was applied, but [`SessionResponse::from_bytes`](crate::SessionResponse::from_bytes)
+    /// An earlier attempt was applied, but [`SessionResponse::from_bytes`](crate::session::SessionResponse::from_bytes)
     /// rejects its cached response. Do not submit it again as a new command.
     #[error("the command was applied, but its cached response cannot be decoded")]
     ResponseUnreadable,
@@ -524,7 +524,7 @@ pub enum StartError {
     #[error("cannot load the client sessions from the state machine")]
     Sessions(#[source] io::Error),
     /// The function that opens a group's state machine failed. See
-    /// [`HostBuilder::machines`](crate::HostBuilder::machines).
+    /// [`HostBuilder::machines`](crate::groups::HostBuilder::machines).
     #[error("cannot open the state machine")]
     Machine(#[source] io::Error),
     /// The backup of [`Builder::restore`](crate::Builder::restore) cannot be restored, or an earlier

@@ -12,7 +12,7 @@
 
 use kontiki_raft::{Entry, Index, Payload};
 
-use crate::StateHash;
+use crate::state::StateHash;
 
 /// A node's hashes at one applied index. Members with the same log and state produce the same
 /// hashes.

@@ -12,7 +12,11 @@ use std::io;
 
 use kontiki_raft::{Bytes, EntryId, Index, Membership, StoreId};
 
-use crate::{Builder, DurableLog, SessionBatch, SessionRows};
+use crate::{
+    Builder,
+    session::{SessionBatch, SessionRows},
+    state::DurableLog,
+};
 
 /// The application state that Raft replicates. Every node applies the same commands in the same
 /// order.
@@ -76,7 +80,7 @@ pub trait StateMachine: Send + 'static {
     /// hash map iteration order.
     ///
     /// Waiting here for a proposal or read on the same node would deadlock. To use an async store,
-    /// see [`AsyncStateMachine`](crate::AsyncStateMachine).
+    /// see [`AsyncStateMachine`](crate::state::AsyncStateMachine).
     ///
     /// # Panics
     ///
@@ -357,7 +361,7 @@ pub(crate) fn sessions_unsupported<R>(batch: &SessionBatch<'_, R>) -> io::Error 
 /// ```rust
 /// use std::{collections::BTreeMap, hash::{DefaultHasher, Hash, Hasher}};
 ///
-/// use kontiki::StateHash;
+/// use kontiki::state::StateHash;
 ///
 /// #[derive(Default)]
 /// struct Map {
@@ -440,7 +444,7 @@ pub trait SnapshotWriter: Send + 'static {
     /// The node verifies each read against those checksums, and creates another snapshot after a
     /// mismatch. `write_to` should therefore detect corruption of its source. An in-memory state
     /// machine must not return a view.
-    fn persistent_view(&mut self) -> Option<std::sync::Arc<dyn crate::SnapshotView>> {
+    fn persistent_view(&mut self) -> Option<std::sync::Arc<dyn crate::storage::SnapshotView>> {
         None
     }
 }

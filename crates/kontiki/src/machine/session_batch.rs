@@ -5,11 +5,12 @@ use std::{fmt, io};
 use kontiki_raft::{Bytes, Entry, EntryId, Index, Payload};
 
 use crate::{
-    Command, SessionChanges, SessionId, SessionStep,
+    Command,
     machine::{
         cancellation::Cancellation,
         snapshots::{Reply, Sessions},
     },
+    session::{SessionChanges, SessionId, SessionStep},
 };
 
 /// Committed entries that may belong to client sessions. See
@@ -153,7 +154,7 @@ impl<'a, R> SessionBatch<'a, R> {
         self.take_changes()
     }
 
-    /// See [`SessionTable::pack_rows`](crate::SessionTable::pack_rows).
+    /// See [`SessionTable::pack_rows`](crate::session::SessionTable::pack_rows).
     #[cfg(feature = "serde")]
     pub(crate) fn pack_rows(&mut self) {
         self.sessions.table.pack_rows();

@@ -45,7 +45,7 @@ impl Pool {
 }
 
 impl<J> JobQueue<J> {
-    /// Creates the queue of a host with this [number of threads](crate::HostBuilder::apply_threads).
+    /// Creates the queue of a host with this [number of threads](crate::groups::HostBuilder::apply_threads).
     #[must_use]
     pub fn new(apply_threads: usize) -> Self {
         Self {

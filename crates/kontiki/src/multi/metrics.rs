@@ -2,7 +2,7 @@
 
 use metrics::{Gauge, Histogram, Unit, describe_gauge, describe_histogram, gauge, histogram};
 
-use crate::{HostId, HostStatus};
+use crate::groups::{HostId, HostStatus};
 
 #[derive(Debug)]
 pub(crate) struct HostMetrics {

@@ -10,7 +10,8 @@ use super::{
     threads::{self, ThreadPools},
 };
 use crate::{
-    Clock, GroupError, StartError,
+    GroupError, StartError,
+    clock::Clock,
     multi::net::tcp::{Connections, HostNetwork, NetworkSettings},
     runtime::{
         event_loop::{self, Runnable},

@@ -12,7 +12,7 @@ use kontiki_log::shared::HostId;
 
 use super::{Executor, Job, JobQueue, Pool, job_queue::ThreadSet};
 use crate::{
-    Clock,
+    clock::Clock,
     runtime::{
         event_loop::{Next, Runnable},
         worker::WorkersBuilder,

@@ -4,7 +4,7 @@
 use kontiki_raft::{Apply, Envelope, Input, SoftState, Status};
 
 use super::{ApplyJob, LogEvent, LogJob, NodeAction};
-use crate::{Fault, SnapshotTransfer, StateMachine};
+use crate::{Fault, StateMachine, storage::SnapshotTransfer};
 
 /// Receives the inputs and actions of a node.
 pub type Observer = Box<dyn FnMut(&Observation<'_>) + Send>;

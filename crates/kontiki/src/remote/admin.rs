@@ -55,7 +55,7 @@ pub struct MemberOverview {
     pub applied: Option<u64>,
     /// Whether the cluster is known to keep serving if this member stops now.
     pub is_safe_to_stop: bool,
-    /// The [names](crate::Problem::name) of its problems, with the most serious first.
+    /// The [names](crate::health::Problem::name) of its problems, with the most serious first.
     pub problems: Vec<String>,
 }
 

@@ -22,8 +22,8 @@ use super::{
     messages::{Operation, Outcome, OutcomeOf},
 };
 use crate::{
-    SessionId,
     api::client_session::{DEFAULT_TIMEOUT, RETRY_BACKOFF, Sequencer, deadline_after},
+    session::SessionId,
     typed::protocol,
     with_causes,
 };

@@ -9,7 +9,7 @@
 //! use std::convert::Infallible;
 //!
 //! use kontiki::remote::{Client, Connection, Request, Response};
-//! use kontiki::{Application, Context, MemoryLog, Raft, Typed};
+//! use kontiki::{Application, Context, Raft, Typed, storage::MemoryLog};
 //!
 //! #[derive(serde::Serialize, serde::Deserialize)]
 //! struct Sum(u64);

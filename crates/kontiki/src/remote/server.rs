@@ -11,11 +11,13 @@ use super::{
     messages::{OTHER_ORIGIN, Operation, Outcome, PROBE_ORIGIN},
 };
 use crate::{
-    Application, ExecuteError, NumberedCommand, Raft, ReadError, Rejection, Retry, SessionCommand,
-    SessionError, SessionId, SessionRefusal, Typed, TypedResponse,
+    Application, ExecuteError, NumberedCommand, Raft, ReadError, Rejection, Retry, SessionError,
+    Typed,
     api::client_session::{DEFAULT_TIMEOUT, deadline_after},
     db::{Database, Persistent, QueryError, Transactional, TypedMachine},
     node_logic::{Reply, lifecycle::lineage::SessionOrigin},
+    session::{SessionCommand, SessionId, SessionRefusal},
+    state::TypedResponse,
     typed::{protocol::Purpose, response, slow_queries::QueryKey, versions::Negotiation},
 };
 

@@ -9,7 +9,7 @@ use std::{
 
 use kontiki_raft::Timestamp;
 
-use crate::{BoxFuture, Clock};
+use crate::clock::{BoxFuture, Clock};
 
 /// A component that works in turns, so that a task, a thread or the simulator can run it.
 pub trait Runnable {

@@ -22,7 +22,7 @@ use super::{
     queue_budget::QueueBudget,
     request::{Deadline, Proposed, REQUESTS_MAX, SubmitError, TURN_MAX},
 };
-use crate::Clock;
+use crate::clock::Clock;
 
 /// The number of slots that a node retains after a burst.
 const IDLE_SLOTS: usize = 8192;
@@ -368,7 +368,7 @@ mod tests {
     use super::*;
 
     fn collector(budget: Arc<QueueBudget>) -> Collector<u8> {
-        Collector::new(budget, Arc::new(crate::MonotonicClock::new()), NodeLimits::default())
+        Collector::new(budget, Arc::new(crate::clock::MonotonicClock::new()), NodeLimits::default())
     }
 
     fn submit<'a>(

@@ -14,7 +14,8 @@ use super::{
     log_thread::{self, LogJobs},
 };
 use crate::{
-    AppliedHash, Clock, Fault, Inbox, KnownStores, Links, SnapshotTransfer, StateMachine, Status,
+    Fault, StateMachine, Status,
+    clock::Clock,
     node_logic::{
         ApplyJob, LogJob, StoredRead, discard_diverged, lifecycle::history::Summary,
         remove_fallback, remove_snapshots_upto,
@@ -26,7 +27,9 @@ use crate::{
         scheduler::Scheduler,
         worker::{CancelOnDrop, Workers},
     },
-    transport::{InboxReceiver, guard::Guard},
+    state::AppliedHash,
+    storage::SnapshotTransfer,
+    transport::{Inbox, InboxReceiver, KnownStores, Links, guard::Guard},
 };
 
 /// Job queues of the worker threads. Dropping them lets the threads drain and exit.

@@ -7,13 +7,14 @@ use kontiki_raft::{Index, NodeId, StoreId};
 
 use super::start::{blocking, random, setting};
 use crate::{
-    Builder, SessionLimits, StartError, StateMachine,
+    Builder, StartError, StateMachine,
     node_logic::lifecycle::{
         join::overlap,
         lineage::hash,
         reservation::Reservation,
         seeds::{Search, Settings},
     },
+    session::SessionLimits,
     transport::tcp::{ADDRESS_BYTES_MAX, ConfiguredTcp},
 };
 

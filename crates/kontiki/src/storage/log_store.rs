@@ -39,7 +39,7 @@ pub trait LogStore: fmt::Debug + Send + 'static {
 
     /// Returns the storage for snapshots if the node has no data directory. It must last as long as
     /// the log, because entries are purged once a snapshot covers them. A log that is lost with its
-    /// process can return a [`MemoryDisk`](crate::MemoryDisk).
+    /// process can return a [`MemoryDisk`](crate::storage::MemoryDisk).
     fn snapshot_disk(&self) -> Option<Arc<dyn Disk>> {
         None
     }
@@ -123,7 +123,7 @@ pub trait LogWriter: fmt::Debug + Send + 'static {
     fn purge(&mut self, upto: EntryId) -> Result<EntryId, LogFailure>;
 
     /// Waits for a harmless write to the log's disk. The node calls this every few seconds while the
-    /// log is idle, and reports a [stalled disk](crate::Problem::DiskStalled) while it blocks. The
+    /// log is idle, and reports a [stalled disk](crate::health::Problem::DiskStalled) while it blocks. The
     /// default implementation returns immediately.
     ///
     /// # Errors

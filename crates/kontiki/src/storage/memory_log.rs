@@ -10,7 +10,7 @@ use kontiki_disk::{Disk, MemoryDisk};
 use kontiki_log::{Identity, IdentityRequest};
 use kontiki_raft::{Entry, EntryId, HardState, Index, Payload, SnapshotMeta, WriteBatch};
 
-use crate::{LogFailure, LogReader, LogStore, LogWriter, OpenedLog, RecoveredBuilder};
+use crate::{LogFailure, LogReader, LogStore, LogWriter, OpenedLog, storage::RecoveredBuilder};
 
 /// A log that keeps its entries, votes and snapshots in memory, for tests and disposable state.
 ///

@@ -11,17 +11,13 @@ pub(crate) mod snapshot_files;
 pub(crate) mod snapshot_store;
 
 pub use kontiki_disk::{
-    Disk, DiskError, DiskFile, DiskLock, DiskSpace, FileRemoval, HeldFile, MemoryDisk, RealDisk,
-    SmallFile,
+    DiskError, DiskFile, DiskLock, DiskSpace, FileRemoval, HeldFile, MemoryDisk, SmallFile,
 };
-pub use kontiki_log::{
-    ForceReport, ForceRequest, Identity, IdentityRequest, KnownPeers, LogError, LogOptions,
-    OnDamage, SnapshotView, begin_after, force_single_member, force_single_member_with,
-};
-pub use kontiki_raft::{HardState, Recovered, SnapshotMeta, StoreId, WriteBatch};
+pub use kontiki_log::{KnownPeers, OnDamage, SnapshotView, begin_after, force_single_member_with};
+pub use kontiki_raft::{HardState, SnapshotMeta};
 
 pub use self::{
-    log_store::{FileLog, LogReader, LogStore, LogWriter, OpenedLog, Upkeep},
+    log_store::Upkeep,
     memory_log::MemoryLog,
     recovered::RecoveredBuilder,
     snapshot_store::{
@@ -29,4 +25,3 @@ pub use self::{
         SnapshotTransfer,
     },
 };
-pub use crate::error::LogFailure;

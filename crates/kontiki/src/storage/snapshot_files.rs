@@ -5,7 +5,7 @@ use std::io;
 use kontiki_log::{Receiving, SnapshotInfo, SnapshotReceiver};
 use kontiki_raft::{Bytes, EntryId};
 
-use crate::{Reception, SnapshotOffer, SnapshotSink, SnapshotSource, SnapshotStore};
+use crate::storage::{Reception, SnapshotOffer, SnapshotSink, SnapshotSource, SnapshotStore};
 
 /// A [`SnapshotStore`] backed by the `snapshot` subdirectory of the data directory.
 #[derive(Debug)]

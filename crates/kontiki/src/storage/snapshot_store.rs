@@ -91,7 +91,7 @@ pub trait SnapshotSink: fmt::Debug + Send + 'static {
 /// The maximum size of a chunk: 1 MiB of snapshot data plus the store's framing.
 pub const CHUNK_BYTES_MAX: usize = (1 << 20) + 1024;
 
-/// A request to send a snapshot. See [`Links::send_snapshot`](crate::Links::send_snapshot).
+/// A request to send a snapshot. See [`Links::send_snapshot`](crate::transport::Links::send_snapshot).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotTransfer {
     /// The receiving peer.

@@ -13,7 +13,9 @@ use super::{
     TIMEOUT,
     release::{AnyNode, AnyRelease, Environment, Release},
 };
-use crate::{Builder, ChannelTransport, MemoryLog, Raft, StartError, StateMachine, with_causes};
+use crate::{
+    Builder, ChannelTransport, Raft, StartError, StateMachine, storage::MemoryLog, with_causes,
+};
 
 /// A test cluster with real [`Raft`] handles, a [`MemoryLog`] per node and a [`ChannelTransport`].
 ///

@@ -6,8 +6,8 @@ use kontiki_raft::{Change, ChangeSet};
 
 use super::{TIMEOUT, tune_for_tests};
 use crate::{
-    BoxFuture, Builder, ChannelTransport, MemoryLog, ProposeError, Raft, StartError, StateMachine,
-    runtime::request::Request,
+    Builder, ChannelTransport, ProposeError, Raft, StartError, StateMachine, clock::BoxFuture,
+    runtime::request::Request, storage::MemoryLog,
 };
 
 /// One release of an application: its state machine and its settings. Pass it to

@@ -21,8 +21,11 @@ use tokio::{
 };
 
 use crate::{
-    AppliedHash, BoxFuture, DiscoverError, Discovered, Fault, Inbox, Lane, Links, Local, Reception,
-    SnapshotTransfer, StoreCheck, Transport,
+    Fault,
+    clock::BoxFuture,
+    state::AppliedHash,
+    storage::{Reception, SnapshotTransfer},
+    transport::{DiscoverError, Discovered, Inbox, Lane, Links, Local, StoreCheck, Transport},
 };
 
 /// Capacity of each lane. Further messages are dropped.

@@ -11,8 +11,11 @@ use std::{
 use kontiki_raft::{Membership, NodeId, Session};
 
 use crate::{
-    AppliedHash, BoxFuture, Envelope, Extension, Inbox, Links, Local, PeerBacklog, PeerTraffic,
-    SnapshotTransfer, Transport,
+    clock::BoxFuture,
+    protocol::{Envelope, Extension},
+    state::AppliedHash,
+    storage::SnapshotTransfer,
+    transport::{Inbox, Links, Local, PeerBacklog, PeerTraffic, Transport},
 };
 
 /// A switch that simulates a network partition. See

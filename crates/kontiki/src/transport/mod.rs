@@ -28,13 +28,14 @@ pub(crate) mod isolation;
 pub(crate) mod tcp;
 
 use self::isolation::Isolation;
-pub use self::{
-    channel::ChannelTransport,
-    tcp::{AcceptError, Discovered, Streams, TcpTransport, discover},
-};
+pub use self::tcp::{AcceptError, Discovered, Streams, TcpTransport, discover};
 use crate::{
-    AppliedHash, BoxFuture, Fault, Fence, ProposeError, SnapshotStore, SnapshotTransfer,
-    error::with_causes, node_logic::lifecycle::enroll::Enrollment,
+    Fault, Fence, ProposeError,
+    clock::BoxFuture,
+    error::with_causes,
+    node_logic::lifecycle::enroll::Enrollment,
+    state::AppliedHash,
+    storage::{SnapshotStore, SnapshotTransfer},
 };
 pub use crate::{error::discover::DiscoverError, node_logic::transfer::outgoing::Backlog};
 

@@ -11,8 +11,8 @@ use super::{
     migration_failure::MigrationFailure,
 };
 use crate::{
-    FeatureLevelTooLow, Raft, ReadError, Retry, SessionError, api::client_session::RETRY_BACKOFF,
-    with_causes,
+    Raft, ReadError, Retry, SessionError, api::client_session::RETRY_BACKOFF,
+    state::FeatureLevelTooLow, with_causes,
 };
 
 /// Adds remote queries to an [`Application`].

@@ -13,7 +13,7 @@ use super::{
     stamp::Stamp,
     versions::{Negotiation, Process, Stage, negotiate},
 };
-use crate::{Builder, LevelStatement, machine::snapshots::SessionCodec};
+use crate::{Builder, machine::snapshots::SessionCodec, state::LevelStatement};
 
 /// A typed state machine's side of the [negotiation](super::versions).
 #[derive(Debug)]

@@ -22,7 +22,8 @@ use super::{
     initial::InitialState,
 };
 use crate::{
-    FeatureLevels, LevelStatement, ProposeError, SessionError, StateMachine, api::handle::WeakRaft,
+    FeatureLevels, ProposeError, SessionError, StateMachine, api::handle::WeakRaft,
+    state::LevelStatement,
 };
 
 pub(crate) const RETRY_BACKOFF: Duration = Duration::from_millis(250);

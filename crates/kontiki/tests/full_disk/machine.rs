@@ -7,7 +7,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use kontiki::{Batch, Command, EntryId, GroupId, Index, Machines, SnapshotWriter, StateMachine};
+use kontiki::{
+    Batch, Command, EntryId, Index, SnapshotWriter, StateMachine,
+    groups::{GroupId, Machines},
+};
 
 /// The size at which a bounded state stops growing.
 const BOUNDED_BYTES: u64 = 64 << 10;

@@ -3,8 +3,9 @@
 use std::{ops::RangeInclusive, sync::Arc, sync::atomic::Ordering, time::Duration};
 
 use kontiki::{
-    Bytes, Entry, EntryId, Index, LogFailure, LogReader, Membership, NodeId, Payload, RealDisk,
-    SnapshotMeta,
+    Bytes, Entry, EntryId, Index, LogFailure, LogReader, Membership, NodeId, RealDisk,
+    protocol::Payload,
+    storage::SnapshotMeta,
     unstable::{Applier, ApplierParts, ApplyEvent, ApplyJob, Position},
 };
 use kontiki_log::Snapshots;

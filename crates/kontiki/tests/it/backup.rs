@@ -10,9 +10,11 @@ use std::{
 
 use kontiki::{
     Application, Builder, Bytes, Change, ChangeSet, Command, Compaction, Context, Disk, EntryId,
-    IdentityRequest, Index, LogFailure, LogStore, MemoryDisk, MemoryLog, OpenedLog, Raft,
-    SessionBatch, SessionError, SessionRows, SnapshotError, StartError, StateMachine, Typed,
+    IdentityRequest, Index, LogFailure, LogStore, OpenedLog, Raft, SessionError, SnapshotError,
+    StartError, StateMachine, Typed,
     backup::{BackupError, StateKind, verify},
+    session::{SessionBatch, SessionRows},
+    storage::{MemoryDisk, MemoryLog},
 };
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;

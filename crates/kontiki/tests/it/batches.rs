@@ -3,8 +3,8 @@
 use std::{thread, time::Duration};
 
 use kontiki::{
-    Application, Context, EntryId, Index, MemoryLog, NodeId, ProposeError, Raft, Rejection,
-    SessionError, Typed, unstable::Answer,
+    Application, Context, EntryId, Index, NodeId, ProposeError, Raft, Rejection, SessionError,
+    Typed, storage::MemoryLog, unstable::Answer,
 };
 use tokio::{runtime::Builder, time::timeout};
 

@@ -4,10 +4,11 @@ use std::sync::Arc;
 
 use kontiki::{
     Bytes, Change, ChangeError, ChangeSet, Entry, EntryId, Index, Member, MemberRole, Membership,
-    Message, NodeId, Payload, Promotion, Rejection, Report, SnapshotMeta, SnapshotOffer, StoreId,
-    Term,
+    NodeId, Rejection, StoreId, Term,
     codec::{DecodeError, decode, decode_offer, encode, encode_offer},
-    message_bytes,
+    protocol::{Message, Payload, Promotion, Report},
+    storage::{SnapshotMeta, SnapshotOffer},
+    transport::message_bytes,
 };
 use kontiki_raft::{
     AppendEntries, AppendEntriesReply, AppendResult, Body, Proposal, ProposalId, Readmission,

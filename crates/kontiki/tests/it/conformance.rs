@@ -9,10 +9,13 @@ use std::{
 };
 
 use kontiki::{
-    BoxFuture, ChannelTransport, DiscoverError, Discovered, Disk, EntryId, Envelope, FileLog,
-    Identity, IdentityRequest, Inbox, Links, Local, LogFailure, LogStore, LogWriter, Membership,
-    MemoryLog, NodeId, OpenedLog, Session, SnapshotTransfer, StoreId, TcpTransport, Transport,
-    WriteBatch, testing::conformance,
+    ChannelTransport, Disk, EntryId, FileLog, Identity, IdentityRequest, LogFailure, LogStore,
+    LogWriter, Membership, NodeId, OpenedLog, StoreId, WriteBatch,
+    clock::BoxFuture,
+    protocol::{Envelope, Session},
+    storage::{MemoryLog, SnapshotTransfer},
+    testing::conformance,
+    transport::{DiscoverError, Discovered, Inbox, Links, Local, TcpTransport, Transport},
 };
 
 use crate::support::{free_address, small_log};
@@ -197,7 +200,7 @@ impl Links for WrongLinks {
                 connection.recv().unwrap();
             }
             TransportBug::AltersMessages => {
-                envelope.message.body = kontiki::Body::Propose(Vec::new());
+                envelope.message.body = kontiki::protocol::Body::Propose(Vec::new());
             }
             TransportBug::Broadcasts => envelope.to = NodeId(2),
             _ => {}

@@ -6,8 +6,8 @@ use std::{
 };
 
 use kontiki::{
-    Batch, Bytes, Change, ChangeSet, Command, EntryId, Index, Membership, Raft, RestoreError,
-    SnapshotError, StartError, StateMachine,
+    Batch, Bytes, Change, ChangeSet, Command, EntryId, Index, Membership, Raft, SnapshotError,
+    StartError, StateMachine, protocol::RestoreError,
 };
 
 use crate::{

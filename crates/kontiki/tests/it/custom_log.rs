@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 
 use kontiki::{
     Builder, Bytes, Change, ChangeSet, ChannelTransport, Compaction, IdentityRequest, LogFailure,
-    LogStore, MemoryLog, OpenedLog, Raft, testing::Cluster,
+    LogStore, OpenedLog, Raft, storage::MemoryLog, testing::Cluster,
 };
 
 use crate::support::{List, WAIT_LIMIT, quick};

@@ -8,9 +8,12 @@ use std::{
 };
 
 use kontiki::{
-    BoxFuture, Bytes, Change, ChangeSet, Clock, Command, Compaction, DiscoverError, Discovered,
-    EntryId, Envelope, Inbox, Index, Links, Local, Membership, Message, MonotonicClock, NodeId,
-    Raft, Session, SnapshotTransfer, StartError, StateMachine, Timestamp, Transport,
+    Bytes, Change, ChangeSet, Command, Compaction, EntryId, Index, Membership, NodeId, Raft,
+    StartError, StateMachine,
+    clock::{BoxFuture, Clock, MonotonicClock, Timestamp},
+    protocol::{Envelope, Message, Session},
+    storage::SnapshotTransfer,
+    transport::{DiscoverError, Discovered, Inbox, Links, Local, Transport},
 };
 use kontiki_raft::Body;
 use tokio::sync::watch;

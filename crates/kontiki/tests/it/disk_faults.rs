@@ -11,7 +11,8 @@ use std::{
 };
 
 use kontiki::{
-    Compaction, DiskFile, Fault, ProposeError, Raft, ReadError, ReadMode, RealDisk, Rejection, Role,
+    Compaction, Fault, ProposeError, Raft, ReadError, ReadMode, RealDisk, Rejection, Role,
+    storage::DiskFile,
 };
 use kontiki_test_support::{DiskHooks, HookedDisk};
 

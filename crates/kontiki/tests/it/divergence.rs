@@ -10,8 +10,10 @@ use std::{
 };
 
 use kontiki::{
-    AppliedHash, Bytes, Command, Entry, EntryId, Fault, Index, LogFailure, LogReader, MemberRole,
-    Membership, NodeId, Payload, Promotion, Raft, StateHash, StateMachine,
+    Bytes, Command, Entry, EntryId, Fault, Index, LogFailure, LogReader, MemberRole, Membership,
+    NodeId, Raft, StateMachine,
+    protocol::{Payload, Promotion},
+    state::{AppliedHash, StateHash},
     unstable::{Applier, ApplierParts, ApplyEvent, ApplyJob, Comparison, Finding, Position},
 };
 use kontiki_raft::Apply;

@@ -9,8 +9,8 @@ use std::{
 };
 
 use kontiki::{
-    Builder, Bytes, Change, ChangeSet, Compaction, Raft, Rejection, SessionError, SessionLimits,
-    StartError,
+    Builder, Bytes, Change, ChangeSet, Compaction, Raft, Rejection, SessionError, StartError,
+    session::SessionLimits,
 };
 
 use crate::{

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use kontiki::{
-    Body, Bytes, NodeId, Raft,
+    Bytes, NodeId, Raft,
+    protocol::Body,
     unstable::{Answer, RequestId},
 };
 use kontiki_raft::Input;

@@ -7,8 +7,8 @@ use std::{
 };
 
 use kontiki::{
-    Change, ChangeSet, Health, NodeId, Problem, ProposeError, Raft, RealDisk, Rejection,
-    StateMachine, Tolerance,
+    Change, ChangeSet, NodeId, ProposeError, Raft, RealDisk, Rejection, StateMachine, Tolerance,
+    health::{Health, Problem},
 };
 use kontiki_test_support::{DiskHooks, HookedDisk};
 

@@ -3,7 +3,7 @@
 use std::{fs, io::Cursor, sync::Arc};
 
 use kontiki::{
-    Builder, MemoryDisk, Raft, StartError, StateMachine as _, Typed, backup::BackupError,
+    Builder, Raft, StartError, StateMachine as _, Typed, backup::BackupError, storage::MemoryDisk,
     with_causes,
 };
 

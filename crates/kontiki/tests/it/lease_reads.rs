@@ -8,7 +8,8 @@ use std::{
 };
 
 use kontiki::{
-    BoxFuture, Clock, MonotonicClock, ReadMode, Timestamp,
+    ReadMode,
+    clock::{BoxFuture, Clock, MonotonicClock, Timestamp},
     unstable::{Isolation, with_isolation},
 };
 use tokio::sync::oneshot;

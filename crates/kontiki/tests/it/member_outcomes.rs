@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use kontiki::{
-    Bytes, Change, ChangeError, EntryId, MemberRole, Membership, NodeId, Rejection, SnapshotMeta,
+    Bytes, Change, ChangeError, EntryId, MemberRole, Membership, NodeId, Rejection,
+    storage::SnapshotMeta,
     unstable::{Answer, RequestId},
 };
 use kontiki_raft::Input;

@@ -5,7 +5,8 @@ use std::{io::ErrorKind, sync::Arc, sync::mpsc, time::Duration};
 
 use kontiki::{
     Config, EntryId, Index, Membership, NodeId, ReadError, ReadMode, Recovered, Rejection, Role,
-    SnapshotMeta, Timestamp,
+    clock::Timestamp,
+    storage::SnapshotMeta,
     unstable::{
         Answer, ApplyEvent, ApplyJob, LogEvent, LogJob, Node, NodeAction, NodeSettings, Position,
         Reply, RequestId, Start,

@@ -4,8 +4,8 @@
 use std::{io, sync::mpsc};
 
 use kontiki::{
-    Bytes, Command, EntryId, NumberedCommand, Raft, Retry, SessionCommand, SessionError,
-    SessionResponse, StateMachine,
+    Bytes, Command, EntryId, NumberedCommand, Raft, Retry, SessionError, StateMachine,
+    session::{SessionCommand, SessionResponse},
 };
 
 use crate::support::{Cluster, List, eventually, leader, quick, small_log};

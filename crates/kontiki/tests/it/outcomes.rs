@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use kontiki::{
-    Bytes, Envelope, NodeId, Rejection, Role, Term,
+    Bytes, NodeId, Rejection, Role, Term,
+    protocol::Envelope,
     unstable::{Answer, RequestId},
 };
 use kontiki_raft::{Body, Input, LogWrite};

@@ -7,8 +7,11 @@ use std::{
 };
 
 use kontiki::{
-    AsyncStateMachine, Batch, BlockOn, Compaction, EntryId, Index, SessionBatch, SessionRows,
-    testing::Cluster, with_causes,
+    Batch, Compaction, EntryId, Index,
+    session::{SessionBatch, SessionRows},
+    state::{AsyncStateMachine, BlockOn},
+    testing::Cluster,
+    with_causes,
 };
 use serde::{Deserialize, Serialize};
 

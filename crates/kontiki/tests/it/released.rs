@@ -223,8 +223,8 @@ async fn a_typed_application_of_462a811_keeps_its_state_and_responses() {
 const _: () = {
     const fn has_auto_traits<T: Send + Sync + Unpin + UnwindSafe + RefUnwindSafe>() {}
     has_auto_traits::<Raft<Counts>>();
-    has_auto_traits::<kontiki::ClientSession<Counts>>();
-    has_auto_traits::<kontiki::TypedSnapshot<std::cell::Cell<u8>>>();
+    has_auto_traits::<kontiki::session::ClientSession<Counts>>();
+    has_auto_traits::<kontiki::state::TypedSnapshot<std::cell::Cell<u8>>>();
 };
 
 /// Programs import these modules with globs, so a new trait must not make a released name ambiguous.

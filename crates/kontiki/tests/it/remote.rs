@@ -8,8 +8,9 @@ use std::{
 };
 
 use kontiki::{
-    Application, Context, Raft, Retry, SessionId, SessionLimits, Typed,
+    Application, Context, Raft, Retry, Typed,
     remote::{Client, ClientError, Connection, Request, Response},
+    session::{SessionId, SessionLimits},
     testing::Cluster,
 };
 use serde::{Serialize, de::DeserializeOwned};

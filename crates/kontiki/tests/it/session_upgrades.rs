@@ -4,8 +4,8 @@ use std::{fs, path::Path, sync::Arc, time::Duration};
 
 use kontiki::{
     Application, Builder, Change, ChangeSet, Context, Disk, ExecuteError, ForceRequest, NodeId,
-    NumberedCommand, Raft, RealDisk, Retry, SessionError, SessionLimits, Typed,
-    force_single_member, testing, with_causes,
+    NumberedCommand, Raft, RealDisk, Retry, SessionError, Typed, force_single_member,
+    session::SessionLimits, testing, with_causes,
 };
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;

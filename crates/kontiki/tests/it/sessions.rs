@@ -2,8 +2,10 @@
 //! are rejected.
 
 use kontiki::{
-    Bytes, Index, SessionCommand, SessionId, SessionLimits, SessionRefusal, SessionStep,
-    SessionTable,
+    Bytes, Index,
+    session::{
+        SessionCommand, SessionId, SessionLimits, SessionRefusal, SessionStep, SessionTable,
+    },
 };
 use proptest::prelude::*;
 

@@ -3,8 +3,8 @@
 use std::ops::RangeInclusive;
 
 use kontiki::{
-    Entry, EntryId, Envelope, Index, LogError, LogFailure, LogReader, Message, NodeId, Payload,
-    Session, Term,
+    Entry, EntryId, Index, LogError, LogFailure, LogReader, NodeId, Term,
+    protocol::{Envelope, Message, Payload, Session},
     unstable::{StoredEvent, StoredRead},
 };
 use kontiki_raft::{AppendEntries, Body, Round, Unavailable};

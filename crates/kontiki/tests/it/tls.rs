@@ -3,8 +3,9 @@
 use std::{fs, path::Path, time::Duration};
 
 use kontiki::{
-    Discovered, StartError,
+    StartError,
     tls::{Tls, TlsOptions, make_certificates},
+    transport::Discovered,
 };
 
 use crate::{

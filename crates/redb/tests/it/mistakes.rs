@@ -9,8 +9,9 @@ use std::{
 };
 
 use kontiki::{
-    Context, Disk as _, DiskFile, ExecuteError, MemoryLog, Raft,
+    Context, Disk as _, ExecuteError, Raft,
     db::{Database as _, Persistent, Protocol, Transactional},
+    storage::{DiskFile, MemoryLog},
     testing::Cluster,
     with_causes,
 };

@@ -6,9 +6,11 @@ use std::{io, ops::RangeInclusive, sync::Arc, task::Poll};
 
 use fastrand::Rng;
 use kontiki::{
-    Context, Entry, EntryId, Index, LogFailure, LogReader, NodeId, Payload, SessionCommand,
-    SessionId, SnapshotWriter as _, StateMachine as _,
+    Context, Entry, EntryId, Index, LogFailure, LogReader, NodeId, SnapshotWriter as _,
+    StateMachine as _,
     db::{DatabaseError, Never, Persistent, Protocol, Transactional, TypedMachine as _},
+    protocol::Payload,
+    session::{SessionCommand, SessionId},
     unstable::{
         Applier, ApplierParts, ApplyEvent, ApplyJob, Reply, RequestId, SessionCodec, Sessions,
         recover,

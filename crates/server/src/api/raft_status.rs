@@ -1,6 +1,9 @@
 //! The status responses that data nodes and witnesses derive from their Raft node.
 
-use kontiki::{Health, NodeId, Problem, Redundancy, Role, Status, Tolerance};
+use kontiki::{
+    NodeId, Role, Status, Tolerance,
+    health::{Health, Problem, Redundancy},
+};
 
 use crate::{
     config::settings::Timing,

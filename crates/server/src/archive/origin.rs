@@ -2,7 +2,7 @@
 
 use std::{fmt, io, path::Path};
 
-use kontiki::{RealDisk, SmallFile};
+use kontiki::{RealDisk, storage::SmallFile};
 use prost::Message;
 
 use super::{Archive, ArchiveError, DamageKind, format::is_revision};

@@ -6,8 +6,9 @@ use std::{
 };
 
 use kontiki::{
-    Applied, Bytes, ChangeSet, Health, Index, Membership, NodeId, ProposeError, Raft, ReadError,
-    ReadMode, SoftState, StateMachine, Status, TransferError,
+    Applied, Bytes, ChangeSet, Index, Membership, NodeId, ProposeError, Raft, ReadError, ReadMode,
+    StateMachine, Status, TransferError,
+    health::{Health, SoftState},
     unstable::{self, EntryTimes},
 };
 use tokio::sync::watch;

@@ -9,7 +9,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use kontiki::{Clock as _, MonotonicClock, Timestamp};
+use kontiki::clock::{Clock as _, MonotonicClock, Timestamp};
 use ring::rand::{SecureRandom as _, SystemRandom};
 use tokio::{runtime::Handle, task, time};
 

@@ -101,7 +101,7 @@ pub enum StartError {
     #[error("this server has no data and cannot join the cluster{advice}")]
     Join {
         /// The discovery error.
-        source: kontiki::DiscoverError,
+        source: kontiki::transport::DiscoverError,
         /// A troubleshooting hint, appended to the message. May be empty.
         advice: &'static str,
     },
@@ -173,7 +173,7 @@ fn ownership_advice(error: &io::Error) -> &'static str {
 
 /// Recovery advice for a log error that prevents startup.
 fn advice(error: &kontiki::StartError) -> &'static str {
-    use kontiki::RestoreError::{AppliedBeyondLog, CommitBeyondLog, DamagedAlone};
+    use kontiki::protocol::RestoreError::{AppliedBeyondLog, CommitBeyondLog, DamagedAlone};
     let why = match error {
         kontiki::StartError::Restore(why) => why,
         kontiki::StartError::Scope { .. } => return " (see --scope and --previous-scope)",

@@ -95,12 +95,6 @@ impl HealthProblem {
     /// Returns whether the responding server exchanges no messages with the member.
     #[must_use]
     pub fn is_unreachable(&self) -> bool {
-        self.name == kontiki::Problem::Unreachable.name()
-    }
-
-    /// Returns whether the member's disk is full. It can still vote and serve reads.
-    #[must_use]
-    pub fn is_disk_full(&self) -> bool {
-        self.name == kontiki::Problem::DiskFull.name()
+        self.name == kontiki::health::Problem::Unreachable.name()
     }
 }

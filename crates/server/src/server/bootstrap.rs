@@ -7,7 +7,11 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use kontiki::{DiscoverError, Discovered, Identity, Membership, NodeId, with_causes};
+use kontiki::{
+    Identity, Membership, NodeId,
+    transport::{DiscoverError, Discovered},
+    with_causes,
+};
 use kontiki_tls::Tls;
 use tokio::{net::lookup_host, time::timeout};
 

@@ -5,7 +5,7 @@
 use std::{io, time::Duration};
 
 use futures_util::{StreamExt as _, future::join_all, stream};
-use kontiki::{DiscoverError, RealDisk, SmallFile};
+use kontiki::{RealDisk, storage::SmallFile, transport::DiscoverError};
 use kontiki_tls::{Stream, Tls};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},

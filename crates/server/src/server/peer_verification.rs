@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
-use kontiki::{DiscoverError, Raft, StateMachine};
+use kontiki::{Raft, StateMachine, transport::DiscoverError};
 use tokio::time::{self, Instant};
 
 use super::{bootstrap::discover, run_blocking};

@@ -14,7 +14,7 @@ use std::{
 
 use kontiki::{
     Bytes, Disk, EntryId, ForceReport, ForceRequest, Identity, LogError, LogOptions, RealDisk,
-    force_single_member_with, unstable::last_entry,
+    storage::force_single_member_with, unstable::last_entry,
 };
 
 use kontiki_store::{OpenError, Store, StoreOptions};

@@ -25,7 +25,7 @@ use std::{
     },
 };
 
-use kontiki::{Disk, MemberRole, Membership, NodeId, Promotion};
+use kontiki::{Disk, MemberRole, Membership, NodeId, protocol::Promotion};
 use kontiki_store::Store;
 use tokio::sync::watch;
 

@@ -3,7 +3,7 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use kontiki::{ProposeError, Rejection, SoftState};
+use kontiki::{ProposeError, Rejection, health::SoftState};
 use kontiki_store::{Outcome, ReadBounds, Store, StoreError};
 use tokio::sync::{Semaphore, watch};
 

@@ -7,7 +7,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use kontiki::{Disk, DiskLock, Identity, RealDisk, SmallFile};
+use kontiki::{
+    Disk, Identity, RealDisk,
+    storage::{DiskLock, SmallFile},
+};
 
 use super::{etcd::files::EtcdFiles, links};
 use crate::{ServerConfig, StartError, config::ConfigError, error::EtcdDataError, platform};

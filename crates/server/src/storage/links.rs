@@ -14,7 +14,7 @@ use std::{
     sync::Arc,
 };
 
-use kontiki::{Disk as _, Identity, RealDisk, SmallFile};
+use kontiki::{Disk as _, Identity, RealDisk, storage::SmallFile};
 
 use super::{
     data_dir::{create_private, log_dir, member_dir, store_dir},

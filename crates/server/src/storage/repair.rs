@@ -13,8 +13,8 @@ use std::{
 };
 
 use kontiki::{
-    Disk, DiskLock, Fault, FileLog, Identity, IdentityRequest, Index, LogOptions, LogStore as _,
-    Membership, NodeId, RealDisk, with_causes,
+    Disk, Fault, FileLog, Identity, IdentityRequest, Index, LogOptions, LogStore as _, Membership,
+    NodeId, RealDisk, storage::DiskLock, with_causes,
 };
 use kontiki_store::{Fatal, Store, StoreOptions};
 

@@ -24,7 +24,7 @@ use std::{
     },
 };
 
-use kontiki::{Disk, DiskSpace, unstable::lifecycle::space::Watermarks};
+use kontiki::{Disk, storage::DiskSpace, unstable::lifecycle::space::Watermarks};
 use kontiki_store::Store;
 use tokio::sync::Notify;
 

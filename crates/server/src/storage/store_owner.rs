@@ -6,7 +6,10 @@ use std::{
     sync::Arc,
 };
 
-use kontiki::{Disk, DiskError, SmallFile, StoreId};
+use kontiki::{
+    Disk, StoreId,
+    storage::{DiskError, SmallFile},
+};
 
 /// The file is inside the store's directory, so that it is copied and quarantined with the store.
 #[derive(Clone, Debug)]

@@ -6,7 +6,7 @@
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
-use kontiki::{Role, Timestamp};
+use kontiki::{Role, clock::Timestamp};
 use tokio::time;
 
 use crate::{AutoCompaction, api::kv, state::service::Service};

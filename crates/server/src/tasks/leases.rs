@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use kontiki::{Index, Problem, Role, Status};
+use kontiki::{Index, Role, Status, health::Problem};
 use kontiki_store::{LeaseCommand, LeaseExpiry, LeaseResponse, Outcome};
 
 use crate::{

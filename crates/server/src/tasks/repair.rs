@@ -6,7 +6,11 @@
 
 use std::{sync::Arc, time::Duration};
 
-use kontiki::{Health, Index, MemberHealth, Problem, ReadError, Status, with_causes};
+use kontiki::{
+    Index, ReadError, Status,
+    health::{Health, MemberHealth, Problem},
+    with_causes,
+};
 use kontiki_store::Fatal;
 
 use super::resume::Resumption;

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use kontiki::{NodeId, Slowness, Status, Timestamp};
+use kontiki::{NodeId, Status, clock::Timestamp, health::Slowness};
 
 /// A write pending for longer counts as stalled. A healthy disk syncs in milliseconds.
 const DISK_STALL_THRESHOLD: Duration = Duration::from_secs(1);
@@ -29,7 +29,7 @@ pub(crate) struct WarningTracker {
 pub(crate) struct Moment {
     now: Timestamp,
     has_leader: bool,
-    /// See [`kontiki::Redundancy::awaited`].
+    /// See [`kontiki::health::Redundancy::awaited`].
     awaited: Vec<NodeId>,
     /// The start time of the oldest pending disk write.
     oldest_write: Option<Timestamp>,

@@ -2,7 +2,9 @@
 
 use std::{future::poll_fn, pin::Pin, task::Poll, time::Duration};
 
-use kontiki::{Applied, GroupId, ProposeError, Raft, Timestamp, unstable::propose_until};
+use kontiki::{
+    Applied, ProposeError, Raft, clock::Timestamp, groups::GroupId, unstable::propose_until,
+};
 
 use super::{Ledger, workload::Client};
 use crate::kernel::{Clock, lock};

@@ -5,7 +5,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use kontiki::{EntryId, Fault, GroupId, Index, NodeId, Role, Term, unstable::Observation};
+use kontiki::{EntryId, Fault, Index, NodeId, Role, Term, groups::GroupId, unstable::Observation};
 use kontiki_log::shared::ReplicaSpec;
 use kontiki_raft::Recovered;
 

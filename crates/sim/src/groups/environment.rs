@@ -12,7 +12,8 @@ use std::{
 };
 
 use kontiki::{
-    BoxFuture, Clock, HostId, Timestamp,
+    clock::{BoxFuture, Clock, Timestamp},
+    groups::HostId,
     unstable::{Executor, HostLane, Job, Network, Pool},
 };
 

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use kontiki::GroupId;
+use kontiki::groups::GroupId;
 use kontiki_disk::sim::Fault;
 
 use super::{

@@ -11,7 +11,10 @@ use std::{
     time::Duration,
 };
 
-use kontiki::{GroupError, GroupId, HostStatus, Index, Role};
+use kontiki::{
+    GroupError, Index, Role,
+    groups::{GroupId, HostStatus},
+};
 
 use super::{
     Hosts, Ledger,

@@ -8,8 +8,9 @@ use std::{
 };
 
 use kontiki::{
-    Batch, Bytes, Command, EntryId, GroupId, HostBuilder, Index, Machines, SnapshotWriter,
-    StateHash, StateMachine, Witness,
+    Batch, Bytes, Command, EntryId, Index, SnapshotWriter, StateMachine, Witness,
+    groups::{GroupId, HostBuilder, Machines},
+    state::StateHash,
 };
 
 use super::checker::{SharedChecker, State};

@@ -7,7 +7,10 @@ use std::{
     time::Duration,
 };
 
-use kontiki::{GroupError, GroupId, Host, HostId, ProposeError, Raft, ReadMode, Rejection};
+use kontiki::{
+    GroupError, Host, ProposeError, Raft, ReadMode, Rejection,
+    groups::{GroupId, HostId},
+};
 
 use super::{
     Hosts, IN_MEMORY, Ledger, PERSISTENT,

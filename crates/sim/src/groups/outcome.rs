@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use kontiki::{
-    GroupError, GroupId, ProposeError, Raft, Rejection, Role, StateMachine, Status, Witness,
+    GroupError, ProposeError, Raft, Rejection, Role, StateMachine, Status, Witness, groups::GroupId,
 };
 
 use super::{Hosts, Ledger, load::Load};

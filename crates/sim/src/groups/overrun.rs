@@ -6,7 +6,8 @@
 use std::{collections::BTreeSet, mem, time::Duration};
 
 use kontiki::{
-    GroupId, Role, StateMachine as _,
+    Role, StateMachine as _,
+    groups::GroupId,
     unstable::{LogJob, Observation},
 };
 use kontiki_raft::{Entry, Payload};

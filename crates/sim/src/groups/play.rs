@@ -8,7 +8,10 @@
 
 use std::time::Duration;
 
-use kontiki::{Compaction, GroupId, HostBuilder};
+use kontiki::{
+    Compaction,
+    groups::{GroupId, HostBuilder},
+};
 use kontiki_disk::sim::Habits;
 
 use super::{

@@ -6,7 +6,7 @@ use std::{
 };
 
 use kontiki::{
-    GroupId,
+    groups::GroupId,
     unstable::{LogEvent, LogJob, Observation},
 };
 use kontiki_raft::{
@@ -77,7 +77,8 @@ impl Replicas {
         let Some(group) = self.groups.get(&group) else { return Vec::new() };
         let members = &group.invariants.committed_membership().1.members;
         let member = |it: &kontiki_raft::Member| {
-            let replacing = MemberRole::Learner { promotion: kontiki::Promotion::Replacing(it.id) };
+            let replacing =
+                MemberRole::Learner { promotion: kontiki::protocol::Promotion::Replacing(it.id) };
             let is_leaving = members.iter().any(|other| other.role == replacing);
             let is_learner = matches!(it.role, MemberRole::Learner { .. });
             Some(Member { node: it.id, host: it.address.parse().ok()?, is_learner, is_leaving })

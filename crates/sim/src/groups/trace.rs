@@ -8,7 +8,7 @@ use std::{
 };
 
 use kontiki::{
-    GroupId,
+    groups::GroupId,
     unstable::{LogEvent, LogJob, Observation},
 };
 use kontiki_raft::{

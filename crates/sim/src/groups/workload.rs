@@ -3,7 +3,8 @@
 use std::{cell::Cell, rc::Rc, time::Duration};
 
 use kontiki::{
-    Applied, GroupError, GroupId, Host, ProposeError, Raft, ReadError, ReadMode, Timestamp,
+    Applied, GroupError, Host, ProposeError, Raft, ReadError, ReadMode, clock::Timestamp,
+    groups::GroupId,
 };
 
 use super::{

@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kontiki::{
-    Local, NodeId,
+    NodeId,
+    transport::Local,
     unstable::lifecycle::{lineage::SessionOrigin, record::Record},
 };
 

@@ -7,8 +7,10 @@ use std::{
 };
 
 use kontiki::{
-    Bytes, ChangeSet, Compaction, Config, Fault, Health, KnownStores, Local, Membership, NodeId,
-    NodeIdentity, ProposeError, StartError, Timestamp,
+    Bytes, ChangeSet, Compaction, Config, Fault, Membership, NodeId, ProposeError, StartError,
+    clock::Timestamp,
+    health::{Health, NodeIdentity},
+    transport::{KnownStores, Local},
     unstable::{
         Applier, LogNext, SteppedNode,
         lifecycle::{

@@ -4,7 +4,9 @@
 use std::{sync::Arc, time::Duration};
 
 use kontiki::{
-    DiscoverError, Discovered, Extension, Message, NodeId, StoreCheck, StoreId,
+    NodeId, StoreId,
+    protocol::{Extension, Message},
+    transport::{DiscoverError, Discovered, StoreCheck},
     unstable::lifecycle::{
         admission::{Greeting, Reaction, Refusal},
         dispute::{Rejection, Verdict},

@@ -3,8 +3,9 @@
 use std::{sync::Arc, time::Duration};
 
 use kontiki::{
-    DiscoverError, Fence, Identity, IdentityRequest, KnownPeers, KnownStores, Membership, NodeId,
-    StartError, StoreId,
+    Fence, Identity, IdentityRequest, Membership, NodeId, StartError, StoreId,
+    storage::KnownPeers,
+    transport::{DiscoverError, KnownStores},
     unstable::lifecycle::{
         fence::Place,
         join::{Listing, Policy, Response, Step, decide},

@@ -8,7 +8,8 @@ use std::{
 };
 
 use kontiki::{
-    Disk, Identity, LogOptions, Timestamp,
+    Disk, Identity, LogOptions,
+    clock::Timestamp,
     unstable::lifecycle::{record::Scope, seeds::Search},
 };
 

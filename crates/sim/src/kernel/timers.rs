@@ -10,7 +10,7 @@ use std::{
     task::{Poll, Waker},
 };
 
-use kontiki::BoxFuture;
+use kontiki::clock::BoxFuture;
 use kontiki_raft::Timestamp;
 
 use super::lock;

@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use kontiki::Timestamp;
+use kontiki::clock::Timestamp;
 use kontiki_server::simulation::{BoxFuture, Completion, Environment};
 
 use super::draw::Parameters;

@@ -137,7 +137,7 @@ fn install(world: &mut World, restored: &Store, reference: &Store) -> Fallible<(
         let disk = Arc::clone(world.disk(id));
         let identity = world.identity_request(id, 0);
         let (log_disk, options): (Arc<dyn Disk>, _) = (disk.clone(), world.setup.log.clone());
-        kontiki::begin_after(
+        kontiki::storage::begin_after(
             &log_disk,
             &data_dir(id),
             &identity,

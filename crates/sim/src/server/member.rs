@@ -11,8 +11,10 @@ use std::{
 };
 
 use kontiki::{
-    Applied, Bytes, EntryId, Health, Index, NodeId, NodeIdentity, ProposeError, ReadError,
-    Rejection, Status, Timestamp, unstable,
+    Applied, Bytes, EntryId, Index, NodeId, ProposeError, ReadError, Rejection, Status,
+    clock::Timestamp,
+    health::{Health, NodeIdentity},
+    unstable,
 };
 use kontiki_server::simulation::{Handlers, Machine};
 

@@ -8,9 +8,11 @@ use std::{
 };
 
 use kontiki::{
-    Applied, Batch, Bytes, ChangeSet, Command, EntryId, Health, Index, Membership, NodeId,
-    ProposeError, ReadError, ReadMode, SnapshotWriter as _, SoftState, StateHash,
-    StateMachine as _, Status, TransferError, unstable::EntryTimes,
+    Applied, Batch, Bytes, ChangeSet, Command, EntryId, Index, Membership, NodeId, ProposeError,
+    ReadError, ReadMode, SnapshotWriter as _, StateMachine as _, Status, TransferError,
+    health::{Health, SoftState},
+    state::StateHash,
+    unstable::EntryTimes,
 };
 use kontiki_server::simulation::{BoxFuture, Machine, NodeInfo, Replication, Reply};
 use tokio::sync::{oneshot, watch};
@@ -173,7 +175,7 @@ impl ApplicationMachine for ServerMachine {
         self.machine.state_machine().state_hash()
     }
 
-    fn follow_log(&mut self, log: kontiki::DurableLog) -> bool {
+    fn follow_log(&mut self, log: kontiki::state::DurableLog) -> bool {
         self.machine.state_machine().follow_log(log)
     }
 

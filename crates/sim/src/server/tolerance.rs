@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use kontiki::{EntryId, Health, Index, Membership, NodeId, Role, Tolerance};
+use kontiki::{EntryId, Index, Membership, NodeId, Role, Tolerance, health::Health};
 
 use super::{Coverage, coverage::Covered, member};
 use crate::{World, world::Checked};

@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use kontiki::{Bytes, NodeId, SessionCommand, SessionId};
+use kontiki::{
+    Bytes, NodeId,
+    session::{SessionCommand, SessionId},
+};
 
 use super::proposals::{Proposal, Proposals, Status};
 use crate::{Draws, Failure, World};

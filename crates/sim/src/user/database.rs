@@ -8,8 +8,9 @@ use std::{
 };
 
 use kontiki::{
-    Batch, Bytes, Command, EntryId, Membership, StateHash, StateMachine, TypedResponse,
+    Batch, Bytes, Command, EntryId, Membership, StateMachine,
     db::{Database, DatabaseSnapshot, MigrationFailure, Persistent, Transactional},
+    state::{StateHash, TypedResponse},
 };
 use tempfile::TempDir;
 

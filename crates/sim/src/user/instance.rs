@@ -10,9 +10,12 @@ use std::{
 };
 
 use kontiki::{
-    Application, Batch, Bytes, Disk, EntryId, Index, Membership, NodeId, SessionResponse,
-    SnapshotWriter as _, StateMachine, Timestamp, Typed, TypedResponse,
+    Application, Batch, Bytes, Disk, EntryId, Index, Membership, NodeId, SnapshotWriter as _,
+    StateMachine, Typed,
+    clock::Timestamp,
     db::{Database, Persistent, Protocol, Transactional, TypedMachine},
+    session::SessionResponse,
+    state::TypedResponse,
     unstable::poll_upgrade,
     with_causes,
 };

@@ -8,7 +8,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use kontiki::{Bytes, EntryId, Membership, NodeId, StateHash};
+use kontiki::{Bytes, EntryId, Membership, NodeId, state::StateHash};
 
 use super::{
     durability::Durability,

@@ -28,8 +28,9 @@ use std::{
 };
 
 use kontiki::{
-    Bytes, Disk, SessionLimits, SessionResponse, StateMachine,
+    Bytes, Disk, StateMachine,
     db::{Database, Transactional},
+    session::{SessionLimits, SessionResponse},
 };
 
 use crate::{Draws, scenario::Scenario};
@@ -121,7 +122,7 @@ where
 /// ```
 /// use std::{io, path::Path, sync::Arc};
 ///
-/// use kontiki::{Batch, Command, Disk, EntryId, Index, SmallFile, StateMachine};
+/// use kontiki::{Batch, Command, Disk, EntryId, Index, StateMachine, storage::SmallFile};
 ///
 /// #[derive(Debug)]
 /// struct Length {

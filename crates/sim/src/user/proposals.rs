@@ -7,7 +7,10 @@ use std::{
     sync::Arc,
 };
 
-use kontiki::{Bytes, NodeId, SessionId, SessionRefusal, Term};
+use kontiki::{
+    Bytes, NodeId, Term,
+    session::{SessionId, SessionRefusal},
+};
 
 use super::{sessions::Reply, unencoded::Original};
 use crate::{Failure, Outcome, World, report::trace::Note, workload::envelope::ENVELOPE};

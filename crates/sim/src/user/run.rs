@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use kontiki::{Entry, EntryId, Index, NodeId, Payload, SessionLimits};
+use kontiki::{Entry, EntryId, Index, NodeId, protocol::Payload, session::SessionLimits};
 
 use super::{
     CheckSummary,

@@ -6,8 +6,10 @@
 use std::{fmt, sync::Arc};
 
 use kontiki::{
-    Batch, Bytes, Command, EntryId, Index, SessionCommand, SessionId, SessionLimits,
-    SessionRefusal, SessionStep, SessionTable,
+    Batch, Bytes, Command, EntryId, Index,
+    session::{
+        SessionCommand, SessionId, SessionLimits, SessionRefusal, SessionStep, SessionTable,
+    },
 };
 
 use super::{

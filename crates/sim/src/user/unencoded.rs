@@ -5,7 +5,7 @@
 
 use std::any::Any;
 
-use kontiki::{Application, Typed, TypedResponse, unstable::context_of};
+use kontiki::{Application, Typed, state::TypedResponse, unstable::context_of};
 
 use super::{
     diff::{diff, shown},

@@ -2,7 +2,9 @@
 
 use std::{any::Any, cell::Cell, collections::BTreeMap, rc::Rc};
 
-use kontiki::{NodeId, Role, SessionLimits, Term, Timestamp, unstable::SessionPolicy};
+use kontiki::{
+    NodeId, Role, Term, clock::Timestamp, session::SessionLimits, unstable::SessionPolicy,
+};
 
 use super::{
     client::{Client, Connection},

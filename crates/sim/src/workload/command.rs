@@ -1,6 +1,6 @@
 //! The commands of simulated clients. Each is unique, so that the checker can track it.
 
-use kontiki::SessionCommand;
+use kontiki::session::SessionCommand;
 use kontiki_raft::{Bytes, Entry, Payload};
 #[cfg(feature = "store")]
 use kontiki_store::{LeaseCommand, StoreCommand};

@@ -2,7 +2,10 @@
 
 use std::{any::Any, fmt, io};
 
-use kontiki::{DurableLog, Fault, StateHash};
+use kontiki::{
+    Fault,
+    state::{DurableLog, StateHash},
+};
 use kontiki_raft::{Bytes, Entry, EntryId, Membership, NodeId, Term};
 #[cfg(feature = "store")]
 use kontiki_store::Store;

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, io, ops::ControlFlow, path::Path, sync::Arc, time::Duration};
 
-use kontiki::StateHash;
+use kontiki::state::StateHash;
 use kontiki_disk::{Disk, sim::SimDisk};
 use kontiki_raft::{EntryId, Index};
 pub(crate) use kontiki_store::Fatal;
@@ -78,7 +78,7 @@ impl Kv {
         Index(self.store.durable_applied())
     }
 
-    pub(crate) fn follow_log(&self, log: kontiki::DurableLog) {
+    pub(crate) fn follow_log(&self, log: kontiki::state::DurableLog) {
         self.store.follow_log(move || log.index().get());
     }
 

@@ -3,8 +3,10 @@
 use std::{collections::BTreeMap, io, sync::Arc};
 
 use kontiki::{
-    Batch, DurableLog, SessionBatch, SessionRows, SnapshotView, SnapshotWriter, StateHash,
-    StateMachine,
+    Batch, SnapshotWriter, StateMachine,
+    session::{SessionBatch, SessionRows},
+    state::{DurableLog, StateHash},
+    storage::SnapshotView,
 };
 use kontiki_raft::{Bytes, EntryId, Index, Membership};
 #[cfg(feature = "store")]

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use kontiki::Lane;
+use kontiki::transport::Lane;
 use kontiki_raft::{Message, NodeId, Purpose, Timestamp};
 
 use super::{connections::Connections, place};

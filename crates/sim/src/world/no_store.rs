@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeMap, convert::Infallible, io, sync::Arc};
 
-use kontiki::{Command, StateHash};
+use kontiki::{Command, state::StateHash};
 use kontiki_disk::sim::SimDisk;
 use kontiki_raft::{Bytes, EntryId, Index, NodeId};
 
@@ -87,7 +87,7 @@ impl Kv {
         match self.never {}
     }
 
-    pub(crate) fn follow_log(&self, _: kontiki::DurableLog) {
+    pub(crate) fn follow_log(&self, _: kontiki::state::DurableLog) {
         match self.never {}
     }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use kontiki::{Disk, ForceRequest, force_single_member_with};
+use kontiki::{Disk, ForceRequest, storage::force_single_member_with};
 use kontiki_log::Log;
 use kontiki_raft::{Bytes, ForcePlan, Membership, NodeId, Recovered};
 

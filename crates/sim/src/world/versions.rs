@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use kontiki::{FeatureLevels, LevelStatement};
+use kontiki::{FeatureLevels, state::LevelStatement};
 use kontiki_raft::{Bytes, Change, ChangeSet, EntryId, Index, Member, Membership, NodeId};
 
 use crate::{

@@ -4,7 +4,7 @@
 
 use std::{fmt, io, path::Path, sync::Arc};
 
-use kontiki::{Bytes, Command, EntryId, MemoryDisk, StateHash, StateMachine};
+use kontiki::{Bytes, Command, EntryId, StateMachine, state::StateHash, storage::MemoryDisk};
 use kontiki_sim::{Draws, check_machine};
 use kontiki_store::{
     CompactRequest, DeleteRangeRequest, PutRequest, Request, Store, StoreCommand, StoreOptions,

@@ -105,7 +105,7 @@ pub(crate) fn copy_pages(
 mod tests {
     use std::{fs, io, path::Path, sync::Arc};
 
-    use kontiki::{Disk as _, DiskFile, RealDisk, db::Database as _};
+    use kontiki::{Disk as _, RealDisk, db::Database as _, storage::DiskFile};
 
     use crate::Sqlite;
 

@@ -7,7 +7,7 @@ use std::{
     sync::Once,
 };
 
-use kontiki::{Disk as _, DiskSpace, RealDisk};
+use kontiki::{Disk as _, RealDisk, storage::DiskSpace};
 use rusqlite::{Connection, OpenFlags};
 use tempfile::NamedTempFile;
 

@@ -6,8 +6,8 @@
 use std::{io, path::Path, time::Duration};
 
 use kontiki::{
-    DiskSpace,
     db::{Vacuum, space_to_keep},
+    storage::DiskSpace,
 };
 use rusqlite::{Connection, OpenFlags, config::DbConfig::SQLITE_DBCONFIG_DEFENSIVE};
 

@@ -10,9 +10,10 @@ use std::{
 };
 
 use kontiki::{
-    Context, Fault, Index, LogOptions, Problem, Raft, Status,
+    Context, Fault, Index, LogOptions, Raft, Status,
     backup::BackupError,
     db::{Persistent, Protocol, Transactional},
+    health::Problem,
 };
 use kontiki_redb::{
     Abort, Redb,

@@ -13,7 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use kontiki::{Index, SessionRows, db::Persistent};
+use kontiki::{Index, db::Persistent, session::SessionRows};
 use kontiki_sqlite::{Sqlite, rusqlite::Connection};
 use kontiki_test_support::{Process, eventually, example, free_ports};
 

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
-use kontiki::{Builder, Compaction, Config, StateMachine, storage::LogOptions};
+use kontiki::{Builder, Compaction, Config, LogOptions, StateMachine};
 use serde::Deserialize;
 
 /// All nodes read the same clock.

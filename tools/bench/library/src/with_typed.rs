@@ -2,7 +2,7 @@
 
 use std::marker::PhantomData;
 
-use kontiki::{Application, Context, Payload, Raft, Role, Typed};
+use kontiki::{Application, Context, Raft, Role, Typed, protocol::Payload};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::{

@@ -23,7 +23,8 @@ use tokio::{
 pub(crate) use self::weak::WeakRaft;
 use super::client_session::{DEFAULT_TIMEOUT, deadline_after};
 use crate::{
-    Fault, NodeIdentity, ProposeError, ReadError, SnapshotError, StateMachine,
+    Fault, ProposeError, ReadError, SnapshotError, StateMachine,
+    health::NodeIdentity,
     node_logic::{SessionPolicy, lifecycle::record::Record},
     runtime::{
         handle_parts::{APPLIES_FOR, Adapter, HandleParts, Phase},

@@ -5,8 +5,8 @@ use tokio::sync::{oneshot, watch};
 
 use super::Raft;
 use crate::{
-    Fault, NodeIdentity, ReadError, StateMachine, Status, node_logic::lifecycle::lineage::Lineage,
-    runtime::request::Request,
+    Fault, ReadError, StateMachine, Status, health::NodeIdentity,
+    node_logic::lifecycle::lineage::Lineage, runtime::request::Request,
 };
 
 impl<S: StateMachine> Raft<S> {

@@ -2,7 +2,7 @@
 
 use metrics::{Label, describe_gauge, gauge};
 
-use crate::{NodeIdentity, db::DatabaseStatus};
+use crate::{db::DatabaseStatus, health::NodeIdentity};
 
 pub(super) struct Reporter {
     identity: NodeIdentity,

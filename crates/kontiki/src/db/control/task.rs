@@ -7,9 +7,10 @@ use tokio::time::{Instant, sleep};
 
 use super::{Coordinator, Shared, record::Note, repair, report::Reporter};
 use crate::{
-    NodeIdentity, ProposeError, StateMachine,
+    ProposeError, StateMachine,
     api::handle::WeakRaft,
     db::{Database, Persistent, Transactional},
+    health::NodeIdentity,
     machine::applied_hash::mix,
     typed::{
         stamp::Stamp,

@@ -10,13 +10,15 @@ use kontiki_raft::{Bytes, EntryId};
 
 use super::{BRIEF, Candidate};
 use crate::{
-    Command, Rejection, SessionResponse as _, SessionTable, TypedResponse,
+    Command, Rejection,
     db::{
         Abort, Database, DatabaseError, Interrupt, Persistent, Step, Transactional,
         error::catch_engine_panic, legacy::Quirk, rows::Stored, runner::Runner, space_to_keep,
         syncer::lock,
     },
     machine::session_batch::Fresh,
+    session::{SessionResponse as _, SessionTable},
+    state::TypedResponse,
     typed::{
         encoding::{REFUSAL, Record, header},
         protocol::{self, Purpose},

@@ -43,7 +43,7 @@ impl fmt::Display for SessionId {
     }
 }
 
-/// A session operation, as stored in [`Payload::Session`](crate::Payload::Session).
+/// A session operation, as stored in [`Payload::Session`](crate::protocol::Payload::Session).
 ///
 /// ```text
 ///   0        1          9           17                    25
@@ -60,7 +60,7 @@ impl fmt::Display for SessionId {
 /// retries:
 ///
 /// ```rust
-/// use kontiki::{Applied, Bytes, NumberedCommand, Raft, SessionCommand, SessionError, SessionId, StateMachine};
+/// use kontiki::{Applied, Bytes, NumberedCommand, Raft, SessionError, StateMachine, session::{SessionCommand, SessionId}};
 ///
 /// /// Server: opens a session for a new client. Dropping the `ClientSession` does not close it.
 /// async fn open<S: StateMachine>(raft: &Raft<S>) -> Result<SessionId, SessionError> {

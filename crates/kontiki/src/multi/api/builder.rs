@@ -25,8 +25,8 @@ use super::handle::Shared;
 #[cfg(feature = "tls")]
 use crate::transport::tcp::Security;
 use crate::{
-    Clock, Compaction, MonotonicClock, StartError, StateMachine, Streams, Witness,
-    clock::lease_drift,
+    Compaction, StartError, StateMachine, Witness,
+    clock::{Clock, MonotonicClock, lease_drift},
     multi::{
         Executor, FrameSink, Host, Machines, Network,
         engine::{Engine, Kinds, Setup},
@@ -38,7 +38,7 @@ use crate::{
     runtime::{event_loop::Runnable, handle_parts::Phase, mailbox::Mailbox},
     standalone::start::setting,
     storage::permissions,
-    transport::tcp::Connector,
+    transport::{Streams, tcp::Connector},
 };
 
 /// Hosts exchange addresses at every tenth heartbeat, so a new host knows its peers after this many.

@@ -3,7 +3,10 @@
 use std::sync::Arc;
 
 use crate::{
-    Fault, GroupId, HostId, ProposeError, ReadError, StartError, backup::BackupError, with_causes,
+    Fault, ProposeError, ReadError, StartError,
+    backup::BackupError,
+    groups::{GroupId, HostId},
+    with_causes,
 };
 
 /// The error returned by the group operations of a [`Host`](crate::Host).

@@ -19,8 +19,9 @@ use tokio::sync::{oneshot, watch};
 
 use super::backup::AnyWriter;
 use crate::{
-    BoxFuture, Clock, Fault, ProposeError, Raft, ReadError, Retry, StateMachine, Status, Witness,
+    Fault, ProposeError, Raft, ReadError, Retry, StateMachine, Status, Witness,
     backup::{BackupError, BackupInfo},
+    clock::{BoxFuture, Clock},
     multi::{
         GroupError,
         engine::{Command, Input, Kinds, Reply},
@@ -115,7 +116,7 @@ pub struct HostStatus {
     /// The number of running replicas that are witnesses.
     pub witnesses: usize,
     /// The number of groups that this host leads and that need their witness to commit. See
-    /// [`Redundancy::is_degraded`](crate::Redundancy::is_degraded).
+    /// [`Redundancy::is_degraded`](crate::health::Redundancy::is_degraded).
     pub degraded_groups: usize,
     /// The number of committed entries with a single copy, in the groups that this host leads.
     pub single_copy_entries: u64,

@@ -10,8 +10,10 @@ use kontiki_raft::{Config, Index, Recovered, Reporting};
 
 use super::handle::AnyRaft;
 use crate::{
-    Builder, Clock, NodeIdentity, Raft, SessionResponse, StartError, StateMachine, StoreId,
+    Builder, Raft, StartError, StateMachine, StoreId,
     backup::{BackupError, BackupInfo, StateKind},
+    clock::Clock,
+    health::NodeIdentity,
     machine::snapshots::{self, SessionCodec, Sessions},
     metrics::NodeMetrics,
     multi::{
@@ -32,13 +34,14 @@ use crate::{
         handle_parts::HandleParts,
         queue_budget::QueueBudget,
     },
+    session::SessionResponse,
 };
 
 type Callback<T> = Box<dyn Fn(GroupId) -> io::Result<T> + Send + Sync>;
 type Observe = Box<dyn Fn(&ReplicaSpec, &Recovered) -> Observer + Send + Sync>;
 
 /// Opens and removes the state machines of one kind. See
-/// [`HostBuilder::machines_with`](crate::HostBuilder::machines_with).
+/// [`HostBuilder::machines_with`](crate::groups::HostBuilder::machines_with).
 #[must_use]
 pub struct Machines<S: StateMachine> {
     open: Callback<S>,
@@ -62,7 +65,7 @@ impl<S: StateMachine> Machines<S> {
     /// ```rust
     /// use std::{fs, io, path::PathBuf};
     ///
-    /// use kontiki::{GroupId, HostBuilder, Machines, StateMachine};
+    /// use kontiki::{StateMachine, groups::{GroupId, HostBuilder, Machines}};
     ///
     /// fn register<S: StateMachine>(builder: HostBuilder, open: fn(PathBuf) -> io::Result<S>) -> HostBuilder {
     ///     let dir = |group: GroupId| PathBuf::from(format!("state/{}", group.0));

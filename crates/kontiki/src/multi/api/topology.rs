@@ -30,7 +30,7 @@ impl Host {
     /// host. Cache the result until a request to the group fails.
     ///
     /// ```rust
-    /// use kontiki::{GroupError, Host, HostId};
+    /// use kontiki::{GroupError, Host, groups::HostId};
     ///
     /// async fn host_for(host: &Host, group: u64) -> Result<Option<HostId>, GroupError> {
     ///     let placement = host.locate(group).await?;

@@ -22,7 +22,8 @@ use tokio::sync::watch;
 
 use super::{Engine, Input, Reply, recovery::Recovery, subscriptions::closed_event};
 use crate::{
-    Fault, GroupError, HostEvent, NodeIdentity, StartError,
+    Fault, GroupError, HostEvent, StartError,
+    health::NodeIdentity,
     multi::{
         Pool,
         api::machines::{OpenParts, Opened},

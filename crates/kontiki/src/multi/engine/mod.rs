@@ -66,7 +66,8 @@ use super::{
     },
 };
 use crate::{
-    Clock, Fault, StartError,
+    Fault, StartError,
+    clock::Clock,
     multi::metrics::HostMetrics,
     node_logic::NodeSettings,
     runtime::{

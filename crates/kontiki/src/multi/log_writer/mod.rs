@@ -27,7 +27,7 @@ pub(super) use self::{admission::Admission, purges::Hold};
 use self::{purges::Purges, queue::Queued};
 use super::engine::Input;
 use crate::{
-    Clock,
+    clock::Clock,
     node_logic::{
         FULL_RETRY, LogEvent, LogJob, PurgeUrgency, UpkeepNext,
         lifecycle::space::{CATCH_UP_AFTER, REMINDER_INTERVAL, reserved_write_bytes},

@@ -10,7 +10,7 @@ use kontiki_log::{
 use kontiki_raft::{Entry, EntryId, HardState, Membership, NodeId, Payload, StoreId, Term};
 
 use super::*;
-use crate::MonotonicClock;
+use crate::clock::MonotonicClock;
 
 const GROUP: GroupId = GroupId(1);
 

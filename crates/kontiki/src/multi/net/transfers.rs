@@ -22,7 +22,6 @@ use super::{
     wire::{GroupMessage, Item, Route},
 };
 use crate::{
-    Reception, SnapshotSink, SnapshotSource, SnapshotStore, SnapshotTransfer,
     machine::snapshots::is_no_space,
     multi::{
         HostLane, Job, Pool,
@@ -37,6 +36,7 @@ use crate::{
         },
     },
     runtime::mailbox::Mailbox,
+    storage::{Reception, SnapshotSink, SnapshotSource, SnapshotStore, SnapshotTransfer},
     transport::Notice,
     with_causes,
 };

@@ -10,11 +10,11 @@ use kontiki_raft::{Bytes, EntryId, Extension, Membership, Message, NodeId, Store
 
 use super::survey::{Answer, Question};
 use crate::{
-    AppliedHash,
     codec::{
         self, DecodeError, Reader, frame::COPIED_BYTES_MAX, put, put_bytes, put_entry_id,
         put_membership,
     },
+    state::AppliedHash,
 };
 
 /// Identifies the process that sent a frame.

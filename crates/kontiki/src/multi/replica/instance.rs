@@ -23,7 +23,9 @@ use tracing::Span;
 
 use super::snapshot_slots::{Capture, CaptureStep, SnapshotSlot};
 use crate::{
-    AppliedHash, Clock, Fault, NodeIdentity, SnapshotTransfer, StateMachine,
+    Fault, StateMachine,
+    clock::Clock,
+    health::NodeIdentity,
     machine::snapshots::{self, Frozen},
     multi::{Job, Pool, engine},
     node_logic::{
@@ -38,6 +40,8 @@ use crate::{
         worker::CancelOnDrop,
     },
     standalone::apply_thread,
+    state::AppliedHash,
+    storage::SnapshotTransfer,
     transport::Notice,
 };
 

@@ -5,7 +5,7 @@
 
 use kontiki_raft::RaftCore;
 
-use crate::DurableLog;
+use crate::state::DurableLog;
 
 #[derive(Debug)]
 pub(crate) struct EarlyApply {

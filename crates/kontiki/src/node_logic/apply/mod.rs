@@ -18,8 +18,7 @@ use kontiki_raft::{
 };
 
 use crate::{
-    AppliedHash, Batch, Command, Fault, LogFailure, LogReader, ReadError, SessionBatch,
-    SessionCommand, SessionStep, SessionTable, StateMachine,
+    Batch, Command, Fault, LogFailure, LogReader, ReadError, StateMachine,
     error::ENTRY_PROCEDURE,
     machine::{
         applied_hash::HashWindow,
@@ -29,6 +28,8 @@ use crate::{
         state_lost::StateLost,
     },
     node_logic::RequestId,
+    session::{SessionBatch, SessionCommand, SessionStep, SessionTable},
+    state::AppliedHash,
     with_causes,
 };
 

@@ -11,8 +11,9 @@ use kontiki_raft::{
 };
 
 use crate::{
-    Compaction, DurableLog, LogReader, StartError, StateMachine,
+    Compaction, LogReader, StartError, StateMachine,
     node_logic::{ApplierParts, Node, NodeSettings, Sessions, Start, recover},
+    state::DurableLog,
 };
 
 /// Everything that a node has kept from its earlier runs.

@@ -15,7 +15,7 @@ use super::{
     queue::Waiting,
     reserve::{LogReserve, SpacePressure},
 };
-use crate::{LogFailure, LogWriter, Upkeep};
+use crate::{LogFailure, LogWriter, storage::Upkeep};
 
 /// A job for the log. The protocol's limit on in-flight entries bounds the queue.
 #[derive(Debug)]

@@ -11,7 +11,7 @@ use kontiki_raft::{
 
 use crate::node_logic::{Answer, AppliedHash, ApplyJob, LogJob, Reply, RequestId, StoredRead};
 
-use crate::{Fault, SnapshotError, SnapshotTransfer, StateMachine};
+use crate::{Fault, SnapshotError, StateMachine, storage::SnapshotTransfer};
 
 /// An instruction for the driver, which can execute it immediately. Each worker's jobs must keep
 /// their order. Only messages may be dropped. `W` is the reply handle of a request.

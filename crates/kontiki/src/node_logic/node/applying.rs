@@ -11,7 +11,7 @@ use crate::node_logic::{
     apply::{early::EarlyApply, limit::ApplyLimit, replay::TracedReplay, stall::ApplyStall},
 };
 
-use crate::{DurableLog, Fault, StateMachine};
+use crate::{Fault, StateMachine, state::DurableLog};
 
 /// What the node knows about its state machine.
 #[derive(Debug)]

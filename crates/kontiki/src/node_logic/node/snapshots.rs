@@ -7,7 +7,7 @@ use kontiki_raft::{Index, Input, NodeId, Session, SnapshotMeta, Timestamp};
 
 use crate::node_logic::snapshots::scheduler::SnapshotOrder;
 
-use crate::{SnapshotTransfer, StateMachine};
+use crate::{StateMachine, storage::SnapshotTransfer};
 
 impl<S: StateMachine, W> Node<S, W> {
     /// Requests a snapshot of the current state.

@@ -24,10 +24,13 @@ use kontiki_raft::{Apply, Bytes, Payload, Timestamp};
 use tokio::sync::mpsc::UnboundedSender;
 
 use crate::{
-    Clock, NodeIdentity, SessionCommand, StateMachine,
+    StateMachine,
+    clock::Clock,
+    health::NodeIdentity,
     machine::{cancellation::Cancellation, snapshots::Frozen},
     node_logic::{Applier, ApplyEvent, ApplyJob, SpaceSource},
     runtime::{driver::WorkerEvent, handle_parts::applying_for},
+    session::SessionCommand,
     standalone::log_thread::Space,
 };
 

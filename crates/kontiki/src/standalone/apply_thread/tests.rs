@@ -7,7 +7,9 @@ use tokio::sync::mpsc::unbounded_channel;
 
 use super::*;
 use crate::{
-    Command, LogFailure, LogReader, MonotonicClock, NodeIdentity,
+    Command, LogFailure, LogReader,
+    clock::MonotonicClock,
+    health::NodeIdentity,
     node_logic::{ApplierParts, Position},
 };
 

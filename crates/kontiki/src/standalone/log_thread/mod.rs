@@ -20,7 +20,8 @@ use metrics::Histogram;
 use tokio::sync::mpsc::UnboundedSender;
 
 use crate::{
-    Clock, LogFailure, LogReader, LogWriter, MonotonicClock, Upkeep,
+    LogFailure, LogReader, LogWriter,
+    clock::{Clock, MonotonicClock},
     node_logic::{
         FULL_RETRY, LogEvent, LogJob, LogNext, LogWorker, SpaceSource, SpaceSources, StoredEvent,
         StoredRead, UPKEEP_RETRY, UpkeepNext,
@@ -28,6 +29,7 @@ use crate::{
         upkeep_step,
     },
     runtime::worker::DirectoryGuard,
+    storage::Upkeep,
 };
 
 /// Bytes written between maintenance runs. A fraction of the first segment, even if tiny commands

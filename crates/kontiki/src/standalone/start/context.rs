@@ -8,7 +8,8 @@ use tracing::{Instrument as _, Span};
 
 use super::setting;
 use crate::{
-    Inbox, Raft, StartError, StateMachine, Status, node_logic::lifecycle::enroll::Enrollment,
+    Raft, StartError, StateMachine, Status, node_logic::lifecycle::enroll::Enrollment,
+    transport::Inbox,
 };
 
 /// Every membership entry and every response to a probe contains all contexts.

@@ -10,7 +10,7 @@ use kontiki_log::{Identity, IdentityRequest, KnownPeers, LogOptions, Snapshots, 
 use kontiki_raft::Index;
 
 use crate::{
-    FileLog, KnownStores, LogStore, OpenedLog, StartError, StateMachine,
+    FileLog, LogStore, OpenedLog, StartError, StateMachine,
     backup::{
         Restore, Target,
         origin::{Origin, Recorded},
@@ -25,7 +25,7 @@ use crate::{
             record::{Opening, Record, Scope},
         },
     },
-    transport::{guard::Guard, tcp::ConfiguredTcp},
+    transport::{KnownStores, guard::Guard, tcp::ConfiguredTcp},
 };
 
 /// The storage configuration of a node.
@@ -63,7 +63,7 @@ pub(super) struct Opened<S: StateMachine> {
 /// The log handles for the worker threads.
 pub(super) struct LogHandles {
     pub(super) writer: Box<dyn crate::LogWriter>,
-    pub(super) upkeep: Option<Box<dyn crate::Upkeep>>,
+    pub(super) upkeep: Option<Box<dyn crate::storage::Upkeep>>,
     /// Guards the data directory beside a custom log.
     pub(super) lock: Option<Box<dyn DiskLock>>,
 }

@@ -10,10 +10,14 @@ use kontiki_log::{Identity, IdentityRequest};
 use kontiki_raft::{Member, Membership, NodeId, StoreId};
 
 use crate::{
-    Builder, Discovered, SessionLimits, StartError, StateMachine, Transport,
+    Builder, StartError, StateMachine,
     backup::origin::Origin,
     node_logic::lifecycle::{lineage::cluster_hash, seeds::Settings},
-    transport::tcp::{ConfiguredTcp, Hints},
+    session::SessionLimits,
+    transport::{
+        Discovered, Transport,
+        tcp::{ConfiguredTcp, Hints},
+    },
 };
 
 /// How long a joining node waits for an operator to add it.

@@ -12,7 +12,9 @@ use tokio::sync::mpsc;
 use tracing::{Instrument, Span};
 
 use crate::{
-    Clock, Inbox, Local, NodeIdentity, Raft, StartError, StateMachine, Transport,
+    Raft, StartError, StateMachine,
+    clock::Clock,
+    health::NodeIdentity,
     metrics::NodeMetrics,
     node_logic::{
         NodeSettings, SessionPolicy,
@@ -31,6 +33,7 @@ use crate::{
         running::{Dedicated, Sources, Standalone},
     },
     storage::snapshot_files::DirSnapshots,
+    transport::{Inbox, Local, Transport},
 };
 
 /// A recovered and validated node that is not running yet.

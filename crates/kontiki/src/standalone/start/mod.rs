@@ -14,7 +14,8 @@ use tracing::{Instrument, Span};
 
 use self::{context::OwnContext, disks::Disks, identity::Network, launch::Ready};
 use crate::{
-    Builder, MonotonicClock, Raft, StartError, StateMachine,
+    Builder, Raft, StartError, StateMachine,
+    clock::MonotonicClock,
     machine::snapshots::Sessions,
     node_logic::{
         SessionPolicy,

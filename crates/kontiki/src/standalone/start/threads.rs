@@ -11,7 +11,9 @@ use tokio::sync::mpsc;
 use tracing::Span;
 
 use crate::{
-    MonotonicClock, NodeIdentity, StateMachine,
+    StateMachine,
+    clock::MonotonicClock,
+    health::NodeIdentity,
     metrics::log_sync_seconds,
     node_logic::{Applier, ApplierParts},
     runtime::{

@@ -19,7 +19,9 @@ use kontiki_raft::{
 };
 
 use crate::{
-    Applied, AppliedHash, BoxFuture, Clock, Fault, NodeIdentity, ProposeError, Raft, StateMachine,
+    Applied, Fault, ProposeError, Raft, StateMachine,
+    clock::{BoxFuture, Clock},
+    health::NodeIdentity,
     node_logic::{
         ApplierParts, Comparison, LogEvent, Reply, RequestId, SessionPolicy, Start,
         lifecycle::open::{OpenOptions, OpenedNode, StoredNode},
@@ -30,6 +32,7 @@ use crate::{
         queue_budget::QueueBudget,
         request::Deadline,
     },
+    state::AppliedHash,
     transport::{Delivery, Notice},
 };
 
@@ -145,7 +148,7 @@ impl<S: StateMachine> SteppedNode<S> {
         })
     }
 
-    /// Proposes an encoded [`SessionCommand`](crate::SessionCommand).
+    /// Proposes an encoded [`SessionCommand`](crate::session::SessionCommand).
     pub fn propose_session(&self, content: Bytes) -> Proposal<S::Response> {
         let raft = self.raft.clone();
         Box::pin(async move { raft.propose_session(content).await })

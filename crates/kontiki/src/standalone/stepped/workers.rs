@@ -14,13 +14,15 @@ use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
 use super::ManualClock;
 use crate::{
-    LogWriter, NodeIdentity, StateMachine, Upkeep,
+    LogWriter, StateMachine,
+    health::NodeIdentity,
     node_logic::{Applier, ApplyJob, Frozen, LogJob, LogNext, UpkeepNext},
     runtime::driver::WorkerEvent,
     standalone::{
         apply_thread::{ApplyWorker, InlineLimit},
         log_thread::{LogRunner, Space, upkeep_turn},
     },
+    storage::Upkeep,
 };
 
 /// Workers that run only when they are called. Each call runs what a thread does between two waits.

@@ -10,7 +10,7 @@ use kontiki_raft::{
 };
 
 use super::{Checked, Violation, ensure, named};
-use crate::{LogStore, OpenedLog, RecoveredBuilder};
+use crate::{LogStore, OpenedLog, storage::RecoveredBuilder};
 
 pub(super) type Open = Arc<dyn Fn(&MemoryDisk, &Path) -> Box<dyn LogStore> + Send + Sync>;
 

@@ -25,7 +25,7 @@ use kontiki_disk::{Disk, MemoryDisk};
 
 #[cfg(feature = "serde")]
 pub use self::database::DatabaseFixture;
-use crate::{ChannelTransport, LogStore, MemoryLog, Transport, with_causes};
+use crate::{ChannelTransport, LogStore, storage::MemoryLog, transport::Transport, with_causes};
 
 /// A requirement that an implementation does not meet.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]

@@ -14,9 +14,10 @@ use tokio::{
 
 use super::{Checked, Violation, ensure, named};
 use crate::{
-    Fault, Inbox, KnownStores, Links, Local, SnapshotTransfer, Transport,
+    Fault,
+    storage::SnapshotTransfer,
     testing::TIMEOUT,
-    transport::{InboxReceiver, Notice},
+    transport::{Inbox, InboxReceiver, KnownStores, Links, Local, Notice, Transport},
 };
 
 pub(super) type Create<'a> = &'a mut (dyn FnMut(u64) -> (Box<dyn Transport>, String) + Send);

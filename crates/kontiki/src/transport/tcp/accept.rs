@@ -39,14 +39,13 @@ use super::{
     traffic::PeerCounts,
 };
 use crate::{
-    Lane,
     codec::{
         self, DecodeError,
         frame::{FrameError, missing_bytes, take_frame},
     },
     error::with_causes,
     node_logic::lifecycle::lineage::Conflict,
-    transport::current_group,
+    transport::{Lane, current_group},
 };
 
 /// Inbound connections, at most one per peer and channel.

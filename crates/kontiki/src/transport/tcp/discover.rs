@@ -14,10 +14,10 @@ use super::{
     handshake::{self, HandshakeError, Introduction},
 };
 use crate::{
-    DiscoverError,
     codec::Reader,
     error::with_causes,
     node_logic::lifecycle::join::{Listing, Policy, Response, Step, Wait, decide, overlap},
+    transport::DiscoverError,
 };
 
 /// The identity that a joining node learns from its peers.
@@ -39,7 +39,7 @@ impl Discovered {
     ///
     /// Fails if no member has the address, or if that member has already been started.
     ///
-    /// [`Transport::discover`]: crate::Transport::discover
+    /// [`Transport::discover`]: crate::transport::Transport::discover
     pub fn find(
         cluster: u64,
         membership: &Arc<Membership>,

@@ -15,13 +15,13 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use super::{identity::Inquiry, outdated::Outdated};
 pub(crate) use crate::node_logic::lifecycle::admission::Refusal;
 use crate::{
-    Lane,
     codec::{
         DecodeError, Reader,
         frame::{FrameError, put_frame, take_frame},
         put, put_bytes,
     },
     node_logic::lifecycle::{admission::Greeting, lineage::Conflict},
+    transport::Lane,
 };
 
 const MAGIC: [u8; 8] = *b"kontiki\0";

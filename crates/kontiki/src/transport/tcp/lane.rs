@@ -36,10 +36,9 @@ use super::{
     traffic::PeerCounts,
 };
 use crate::{
-    Backlog, Lane,
     codec::{self, frame},
-    message_bytes,
     node_logic::lifecycle::{history::History, lineage::Lineage},
+    transport::{Backlog, Lane, message_bytes},
 };
 
 /// The event loop's end of a lane's queue.

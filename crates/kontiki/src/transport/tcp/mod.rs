@@ -43,12 +43,16 @@ use tokio::{sync::oneshot, task::JoinSet};
 use tracing::Instrument;
 
 use crate::{
-    AppliedHash, BoxFuture, DiscoverError, Inbox, Lane, Links, Local, PeerBacklog, PeerTraffic,
-    SnapshotTransfer, Transport,
+    clock::BoxFuture,
     codec::{encode_extension, encode_hashes},
     error::with_causes,
     node_logic::lifecycle::dispute::Responses,
-    transport::{StoreCheck, current_group, guard::Guard},
+    state::AppliedHash,
+    storage::SnapshotTransfer,
+    transport::{
+        DiscoverError, Inbox, Lane, Links, Local, PeerBacklog, PeerTraffic, StoreCheck, Transport,
+        current_group, guard::Guard,
+    },
 };
 use handshake::{Channel, HandshakeError, Hello, Refusal};
 use lane::NotQueued;

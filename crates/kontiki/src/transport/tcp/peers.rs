@@ -21,7 +21,8 @@ use super::{
     lane::LaneSender,
 };
 use crate::{
-    Backlog, DiscoverError, Discovered, Lane, Local, node_logic::lifecycle::join::overlap,
+    node_logic::lifecycle::join::overlap,
+    transport::{Backlog, DiscoverError, Discovered, Lane, Local},
 };
 
 /// The peer table. Its lock is never held across blocking operations.
@@ -340,7 +341,7 @@ mod tests {
             store: StoreId(1),
             listen: String::new(),
             membership: Arc::clone(&table.membership),
-            known_stores: Arc::new(crate::KnownStores::in_memory()),
+            known_stores: Arc::new(crate::transport::KnownStores::in_memory()),
             snapshots: None,
             message_bytes_max: 0,
         };

@@ -11,7 +11,7 @@ use std::{
 use kontiki_raft::NodeId;
 
 use super::peers::Table;
-use crate::PeerTraffic;
+use crate::transport::PeerTraffic;
 
 /// The counters of all peers.
 #[derive(Debug, Default)]

@@ -2,7 +2,7 @@
 
 use std::net::TcpListener;
 
-use kontiki::{Raft, StartError, TcpTransport, with_causes};
+use kontiki::{Raft, StartError, transport::TcpTransport, with_causes};
 
 use crate::{
     hosts::Hosts,

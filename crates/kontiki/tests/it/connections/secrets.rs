@@ -3,8 +3,9 @@
 use std::{future::ready, time::Duration};
 
 use kontiki::{
-    Builder, ChannelTransport, Raft, StartError, Streams,
+    Builder, ChannelTransport, Raft, StartError,
     tls::{Secret, Tls, TlsOptions, make_certificates},
+    transport::Streams,
 };
 use tokio::time::timeout;
 

@@ -13,7 +13,10 @@ use std::{
     time::Duration,
 };
 
-use kontiki::{AcceptError, ChannelTransport, NodeId, Raft, StartError, Streams};
+use kontiki::{
+    ChannelTransport, NodeId, Raft, StartError,
+    transport::{AcceptError, Streams},
+};
 use tokio::{
     io::{AsyncRead, ReadBuf, duplex, sink},
     time::timeout,

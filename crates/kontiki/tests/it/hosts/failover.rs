@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kontiki::{Host, HostBuilder, Raft, Role, Typed, Witness};
+use kontiki::{Host, Raft, Role, Typed, Witness, groups::HostBuilder};
 
 use super::{Hosts, Sum, replica};
 use crate::support::{WAIT_LIMIT, eventually, quick, small_log};

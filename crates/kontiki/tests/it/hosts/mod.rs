@@ -12,8 +12,9 @@ use std::{
 };
 
 use kontiki::{
-    Application, Command, Compaction, Context, EntryId, Fault, GroupError, GroupId, Host,
-    HostBuilder, Machines, ProposeError, Raft, StartError, StateMachine, Typed, Witness,
+    Application, Command, Compaction, Context, EntryId, Fault, GroupError, Host, ProposeError,
+    Raft, StartError, StateMachine, Typed, Witness,
+    groups::{GroupId, HostBuilder, Machines},
     with_causes,
 };
 use tempfile::TempDir;

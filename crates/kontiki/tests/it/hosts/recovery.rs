@@ -2,7 +2,11 @@
 
 use std::{fs, io::Cursor, path::Path, time::Duration};
 
-use kontiki::{GroupError, Host, HostBuilder, HostId, Raft, Typed, backup::BackupError};
+use kontiki::{
+    GroupError, Host, Raft, Typed,
+    backup::BackupError,
+    groups::{HostBuilder, HostId},
+};
 
 use super::{Hosts, Sum, replica};
 use crate::support::{List, eventually, small_log};

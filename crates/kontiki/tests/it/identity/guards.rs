@@ -6,8 +6,11 @@ use std::{
 };
 
 use kontiki::{
-    Batch, BoxFuture, ChannelTransport, Command, EntryId, Inbox, Index, Links, Local, NodeId, Raft,
-    StartError, StateMachine, StoreId, Transport, with_causes,
+    Batch, ChannelTransport, Command, EntryId, Index, NodeId, Raft, StartError, StateMachine,
+    StoreId,
+    clock::BoxFuture,
+    transport::{Inbox, Links, Local, Transport},
+    with_causes,
 };
 use tokio::sync::oneshot;
 

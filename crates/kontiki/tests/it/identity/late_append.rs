@@ -8,8 +8,11 @@ use std::{
 };
 
 use kontiki::{
-    BoxFuture, Bytes, Change, ChangeSet, ChannelTransport, DiscoverError, Discovered, Envelope,
-    Inbox, Links, Local, Membership, Message, NodeId, Session, SnapshotTransfer, Transport,
+    Bytes, Change, ChangeSet, ChannelTransport, Membership, NodeId,
+    clock::BoxFuture,
+    protocol::{Envelope, Message, Session},
+    storage::SnapshotTransfer,
+    transport::{DiscoverError, Discovered, Inbox, Links, Local, Transport},
 };
 use kontiki_raft::{Body, Payload};
 

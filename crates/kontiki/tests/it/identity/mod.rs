@@ -10,9 +10,10 @@ mod survivors;
 use std::{fs, io, path::Path, sync::Arc, time::Duration};
 
 use kontiki::{
-    Builder, Bytes, Change, ChangeSet, Disk, Fault, ForceRequest, KnownPeers, Raft, RealDisk,
-    Typed, force_single_member,
+    Builder, Bytes, Change, ChangeSet, Disk, Fault, ForceRequest, Raft, RealDisk, Typed,
+    force_single_member,
     remote::{Client, Connection, Request, Response},
+    storage::KnownPeers,
     with_causes,
 };
 use tokio::{sync::watch, time::timeout};

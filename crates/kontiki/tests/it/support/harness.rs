@@ -8,8 +8,10 @@ use std::{
 };
 
 use kontiki::{
-    Bytes, Change, ChangeSet, Command, Config, Entry, EntryId, Index, Membership, Message, NodeId,
-    Payload, ReadMode, Recovered, Role, StateMachine, Timestamp,
+    Bytes, Change, ChangeSet, Command, Config, Entry, EntryId, Index, Membership, NodeId, ReadMode,
+    Recovered, Role, StateMachine,
+    clock::Timestamp,
+    protocol::{Message, Payload},
     unstable::{
         Answer, ApplyEvent, ApplyJob, LogEvent, LogJob, Node, NodeAction, NodeSettings, Position,
         Reply, RequestId, Start, StoredEvent, StoredRead,

@@ -7,7 +7,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use kontiki::{Builder, HostBuilder, StateMachine, Streams};
+use kontiki::{Builder, StateMachine, groups::HostBuilder, transport::Streams};
 use tokio::io::DuplexStream;
 
 /// Streams in memory, which reach each other by their listen addresses.

@@ -8,8 +8,10 @@ mod values;
 use std::{collections::BTreeMap, time::Duration};
 
 use kontiki::{
-    Application, ChannelTransport, Compaction, Context, ExecuteError, MemoryLog, NumberedCommand,
-    ProposeError, Raft, Rejection, Retry, SessionLimits, Typed,
+    Application, ChannelTransport, Compaction, Context, ExecuteError, NumberedCommand,
+    ProposeError, Raft, Rejection, Retry, Typed,
+    session::SessionLimits,
+    storage::MemoryLog,
     testing::{Cluster, Release},
     with_causes,
 };

@@ -7,8 +7,8 @@ use std::{
 };
 
 use kontiki::{
-    Application, Command, Context, EntryId, SnapshotWriter as _, StateMachine as _, StoredState,
-    Typed,
+    Application, Command, Context, EntryId, SnapshotWriter as _, StateMachine as _, Typed,
+    state::StoredState,
 };
 use serde::{Deserialize, Deserializer, Serialize};
 

@@ -8,8 +8,8 @@ use std::{
 };
 
 use kontiki::{
-    Application, Bytes, Command, Context, EntryId, SessionResponse as _, StateMachine as _, Typed,
-    TypedResponse,
+    Application, Bytes, Command, Context, EntryId, StateMachine as _, Typed,
+    session::SessionResponse as _, state::TypedResponse,
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 

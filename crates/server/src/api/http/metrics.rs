@@ -5,7 +5,10 @@ use std::{
     sync::atomic::{AtomicU64, Ordering},
 };
 
-use kontiki::{Health, Role, SoftState, Status};
+use kontiki::{
+    Role, Status,
+    health::{Health, SoftState},
+};
 
 use super::peer_metrics;
 use crate::{

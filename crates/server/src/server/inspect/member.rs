@@ -2,7 +2,10 @@
 
 use std::{net::SocketAddr, path::Path, time::Duration};
 
-use kontiki::{DiscoverError, Discovered, Identity, RealDisk};
+use kontiki::{
+    Identity, RealDisk,
+    transport::{DiscoverError, Discovered},
+};
 
 use crate::{
     config::alternatives,

@@ -17,7 +17,7 @@ use std::{
 
 use kontiki::{
     Disk, EntryId, Identity, IdentityRequest, LogError, LogOptions, Membership, NodeId, RealDisk,
-    StoreId, begin_after,
+    StoreId, storage::begin_after,
 };
 use kontiki_store::{Loaded, OpenError, RestoreError, Store, StoreLoader, StoreOptions};
 use prost::Message as _;

@@ -7,7 +7,10 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use kontiki::{Disk, DiskFile, DiskSpace, RealDisk};
+use kontiki::{
+    Disk, RealDisk,
+    storage::{DiskFile, DiskSpace},
+};
 use kontiki_test_support::{DiskHooks, HookedDisk};
 
 /// Counts the files that are created through it. A removed file counts until it is closed.

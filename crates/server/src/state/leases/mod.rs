@@ -310,7 +310,8 @@ impl LeaseClock {
 #[cfg(test)]
 mod tests {
     use kontiki::{
-        Config, Membership, NodeId, NodeIdentity, Recovered, StoreId, Timestamp, unstable::RaftCore,
+        Config, Membership, NodeId, Recovered, StoreId, clock::Timestamp, health::NodeIdentity,
+        unstable::RaftCore,
     };
     use kontiki_store::{StoreCommand, StoreOptions};
     use tokio::time;

@@ -103,7 +103,7 @@ pub(crate) struct Announcement {
     /// Values of etcd's `AlarmType`.
     #[prost(int32, repeated, tag = "16")]
     pub(crate) alarms: Vec<i32>,
-    /// See [`kontiki::LevelStatement`].
+    /// See [`kontiki::state::LevelStatement`].
     #[prost(uint64, tag = "17")]
     pub(crate) feature_level: u64,
     #[prost(uint64, tag = "18")]

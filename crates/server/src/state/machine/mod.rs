@@ -15,8 +15,9 @@ use std::{
 };
 
 use kontiki::{
-    Batch, Command, DurableLog, EntryId, Index, LevelStatement, Membership, NodeId, SnapshotView,
-    SnapshotWriter, StateHash, StateMachine, Status,
+    Batch, Command, EntryId, Index, Membership, NodeId, SnapshotWriter, StateMachine, Status,
+    state::{DurableLog, LevelStatement, StateHash},
+    storage::SnapshotView,
 };
 use kontiki_store::{Bytes, Fatal, Outcome, RestoreError, Store, StoreError, StoreSnapshot};
 use prost::Message;

@@ -3,7 +3,8 @@
 use std::io::{ErrorKind, Read as _};
 
 use kontiki::{
-    Config, HardState, NodeIdentity, RealDisk, Recovered, StoreId, Timestamp, unstable::RaftCore,
+    Config, RealDisk, Recovered, StoreId, clock::Timestamp, health::NodeIdentity,
+    storage::HardState, unstable::RaftCore,
 };
 use kontiki_store::{PutRequest, Request, StoreOptions};
 use tempfile::TempDir;

@@ -2,7 +2,7 @@
 //!
 //! Announcements are not part of the replicated state, so snapshots do not contain them.
 
-use kontiki::{EntryId, Index, LevelStatement};
+use kontiki::{EntryId, Index, state::LevelStatement};
 
 use super::{Member, MemberRegistry, ids::founder_id};
 use crate::{memory::MemoryReport, proto::etcdserverpb as pb, state::alarms::Alarms};

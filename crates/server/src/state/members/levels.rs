@@ -1,6 +1,6 @@
 //! Tracks the cluster's [feature level](features).
 
-use kontiki::{FeatureLevels, LevelStatement};
+use kontiki::{FeatureLevels, state::LevelStatement};
 
 use super::{Inner, Member, MemberRegistry, data_nodes};
 use crate::{

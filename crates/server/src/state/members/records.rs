@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use kontiki::{Bytes, Change, MemberRole, Membership, Promotion};
+use kontiki::{Bytes, Change, MemberRole, Membership, protocol::Promotion};
 use prost::Message as _;
 
 use super::{

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kontiki::{Change, Index, LevelStatement, MemberRole, Promotion, Term};
+use kontiki::{Change, Index, MemberRole, Term, protocol::Promotion, state::LevelStatement};
 
 use super::*;
 use crate::{state::alarms::Alarms, status::Failure};

@@ -9,7 +9,7 @@ mod store;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kontiki::{SessionLimits, SessionRefusal, SessionResponse, SessionStep, SessionTable};
+use kontiki::session::{SessionLimits, SessionRefusal, SessionResponse, SessionStep, SessionTable};
 use kontiki_raft::{Bytes, Entry, Index, NodeId, Payload};
 #[cfg(feature = "store")]
 use kontiki_store::LeaseCommand;

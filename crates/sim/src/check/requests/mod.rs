@@ -16,7 +16,7 @@ use std::{
     time::Duration,
 };
 
-use kontiki::{SessionId, SessionRefusal};
+use kontiki::session::{SessionId, SessionRefusal};
 use kontiki_raft::{
     Bytes, EntryId, Index, Member, MemberRole, Membership, NodeId, Promotion, Rejection,
 };

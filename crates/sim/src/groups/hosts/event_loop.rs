@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use kontiki::{
-    Fault, GroupError, HostId, Role, Timestamp,
+    Fault, GroupError, Role,
+    clock::Timestamp,
+    groups::HostId,
     unstable::{Job, Next},
 };
 

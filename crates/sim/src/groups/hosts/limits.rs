@@ -1,6 +1,6 @@
 //! Controls the bandwidth, threads, clocks and job durations of simulated hosts.
 
-use kontiki::GroupId;
+use kontiki::groups::GroupId;
 
 use super::Hosts;
 use crate::{

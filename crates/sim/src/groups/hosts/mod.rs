@@ -15,7 +15,9 @@ use std::{
 };
 
 use kontiki::{
-    GroupId, Host, HostBuilder, LogOptions, StartError, Timestamp,
+    Host, LogOptions, StartError,
+    clock::Timestamp,
+    groups::{GroupId, HostBuilder},
     unstable::{Assembled, HostLane, JobQueue},
     with_causes,
 };

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use kontiki::{
-    GroupId,
+    groups::GroupId,
     unstable::{Job, Next, Pool, defer_deliveries},
 };
 

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, fmt, io, time::Duration};
 
-use kontiki::SessionCommand;
+use kontiki::session::SessionCommand;
 use kontiki_raft::{
     Entry, Index, MemberRole, Membership, NodeId, Payload, Recovered, Term, VoteKind, WriteBatch,
 };

@@ -9,7 +9,10 @@ pub(crate) mod locks;
 #[cfg(feature = "store")]
 pub(crate) mod watchers;
 
-use kontiki::{SessionCommand, SessionLimits, unstable::SessionPolicy};
+use kontiki::{
+    session::{SessionCommand, SessionLimits},
+    unstable::SessionPolicy,
+};
 use kontiki_raft::{Bytes, Input, NodeId, ReadMode};
 
 use super::{World, place};

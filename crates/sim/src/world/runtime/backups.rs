@@ -7,8 +7,9 @@ use std::{
 };
 
 use kontiki::{
-    BoxFuture, SnapshotError,
+    SnapshotError,
     backup::{BackupError, BackupInfo, PreparedBackup, verify},
+    clock::BoxFuture,
 };
 use kontiki_raft::{Index, NodeId};
 

@@ -1,6 +1,6 @@
 //! Divergence detection between nodes. It must have no false positives.
 
-use kontiki::{AppliedHash, codec::encode_hashes, unstable::remove_snapshots};
+use kontiki::{codec::encode_hashes, state::AppliedHash, unstable::remove_snapshots};
 use kontiki_raft::{Bytes, Index, NodeId};
 
 use crate::{

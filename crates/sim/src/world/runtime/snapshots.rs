@@ -6,7 +6,8 @@
 use std::time::Duration;
 
 use kontiki::{
-    Reception, SnapshotSink, SnapshotSource, SnapshotStore, SnapshotTransfer, StateMachine as _,
+    StateMachine as _,
+    storage::{Reception, SnapshotSink, SnapshotSource, SnapshotStore, SnapshotTransfer},
     unstable::{
         DirSnapshots, Frozen,
         transfer::{

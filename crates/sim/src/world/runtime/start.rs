@@ -8,7 +8,8 @@ use std::{
 };
 
 use kontiki::{
-    Compaction, NodeIdentity, StartError, StateMachine as _,
+    Compaction, StartError, StateMachine as _,
+    health::NodeIdentity,
     unstable::{
         Applier, ApplierParts, SessionCodec, Sessions, SteppedNode,
         lifecycle::open::{OpenOptions, StoredNode, node_settings},

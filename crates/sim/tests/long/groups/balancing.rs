@@ -1,6 +1,6 @@
 //! Hosts spread their leaders evenly, and then leave the groups alone.
 
-use kontiki::HostBuilder;
+use kontiki::groups::HostBuilder;
 use kontiki_sim::groups::IN_MEMORY;
 
 use super::Cluster;

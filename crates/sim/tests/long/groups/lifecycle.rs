@@ -1,6 +1,9 @@
 //! Creating, moving and deleting groups, despite crashes, absent hosts and late messages.
 
-use kontiki::{Bytes, Change, ChangeSet, Fault, GroupError, GroupId, HostId, NodeId, ProposeError};
+use kontiki::{
+    Bytes, Change, ChangeSet, Fault, GroupError, NodeId, ProposeError,
+    groups::{GroupId, HostId},
+};
 use kontiki_sim::groups::{IN_MEMORY, Ledger, PERSISTENT};
 
 use super::{Cluster, after};

@@ -25,7 +25,10 @@ use std::{
     time::Duration,
 };
 
-use kontiki::{GroupError, Host, HostBuilder, HostStatus, ProposeError, Raft, Role};
+use kontiki::{
+    GroupError, Host, ProposeError, Raft, Role,
+    groups::{HostBuilder, HostStatus},
+};
 use kontiki_sim::groups::{self, Hosts, IN_MEMORY, Ledger};
 
 struct Cluster {

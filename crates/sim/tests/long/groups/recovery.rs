@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use kontiki::{GroupError, HostEvent, HostId, RecoveryReport, Status};
+use kontiki::{
+    GroupError, HostEvent, Status,
+    groups::{HostId, RecoveryReport},
+};
 use kontiki_sim::groups::{IN_MEMORY, Ledger, PERSISTENT};
 
 use super::{Cluster, command};

@@ -206,7 +206,7 @@ fn on_a_full_disk_groups_can_be_deleted_and_the_host_restarts() {
     disk.set_capacity(disk.used());
     cluster.hosts.start(1);
     cluster.run(3_000);
-    assert_eq!(cluster.host(1).groups(), [kontiki::GroupId(4)]);
+    assert_eq!(cluster.host(1).groups(), [kontiki::groups::GroupId(4)]);
     assert_eq!(disk.content(path), disk.content(std::path::Path::new("data/registry-1")));
 }
 

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, io::Cursor, path::PathBuf};
 
-use kontiki::{GroupError, GroupId, backup::BackupError};
+use kontiki::{GroupError, backup::BackupError, groups::GroupId};
 use kontiki_sim::groups::{IN_MEMORY, Ledger, PERSISTENT};
 
 use super::Cluster;

@@ -2,7 +2,10 @@
 
 use std::{cell::RefCell, rc::Rc, time::Duration};
 
-use kontiki::{Bytes, Change, ChangeSet, GroupError, GroupId, HostEvent, HostId, Placement};
+use kontiki::{
+    Bytes, Change, ChangeSet, GroupError, HostEvent,
+    groups::{GroupId, HostId, Placement},
+};
 use kontiki_sim::groups::{IN_MEMORY, Ledger};
 
 use super::Cluster;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kontiki::{Problem, Tolerance};
+use kontiki::{Tolerance, health::Problem};
 use kontiki_sim::groups::IN_MEMORY;
 
 use super::Cluster;

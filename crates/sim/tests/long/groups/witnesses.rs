@@ -1,8 +1,8 @@
 //! Groups with two data replicas and a witness.
 
 use kontiki::{
-    Change, ChangeSet, Compaction, GroupError, HostBuilder, HostId, NodeId, ProposeError,
-    Rejection, Status, Witness,
+    Change, ChangeSet, Compaction, GroupError, NodeId, ProposeError, Rejection, Status, Witness,
+    groups::{HostBuilder, HostId},
 };
 use kontiki_sim::groups::{IN_MEMORY, Ledger};
 

@@ -3,8 +3,9 @@
 use std::{cell::Cell, collections::BTreeMap, fmt::Debug, io, marker::PhantomData};
 
 use kontiki::{
-    Application, Bytes, Command, Context, EntryId, SessionLimits, SessionResponse, StateMachine,
-    StoredState,
+    Application, Bytes, Command, Context, EntryId, StateMachine,
+    session::{SessionLimits, SessionResponse},
+    state::StoredState,
 };
 use kontiki_sim::{Check, check, check_machine};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};

@@ -35,7 +35,7 @@ async fn an_edit_is_reported_at_startup() {
 }
 
 async fn found(site: &Site, scripts: [&str; 3]) -> [Result<Db, Error>; 3] {
-    let start = |at: usize| soon(site.node(at).migrations([scripts[at]]).start());
+    let start = |at: usize| Box::pin(soon(site.node(at).migrations([scripts[at]]).start()));
     tokio::join!(start(0), start(1), start(2)).into()
 }
 

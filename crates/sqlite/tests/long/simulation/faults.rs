@@ -10,7 +10,8 @@ use std::{
 };
 
 use kontiki::{
-    NodeId, Timestamp,
+    NodeId,
+    clock::Timestamp,
     db::Rules,
     remote::{Client, ClientError},
 };

@@ -10,10 +10,14 @@ use std::{
 };
 
 use kontiki::{
-    AppliedHash, Compaction, Config, Context, Envelope, Extension, IdentityRequest, Index,
-    LogOptions, Membership, MemoryDisk, NodeId, NodeIdentity, Raft, SnapshotTransfer, StoreId,
-    Timestamp,
+    Compaction, Config, Context, IdentityRequest, Index, LogOptions, Membership, NodeId, Raft,
+    StoreId,
+    clock::Timestamp,
     db::{Persistent, Protocol, Rules, Transactional},
+    health::NodeIdentity,
+    protocol::{Envelope, Extension},
+    state::AppliedHash,
+    storage::{MemoryDisk, SnapshotTransfer},
     unstable::{
         Applier, ApplyJob, LogNext, SessionCodec, Sessions, SteppedNode,
         lifecycle::open::{OpenOptions, StoredNode, node_settings},

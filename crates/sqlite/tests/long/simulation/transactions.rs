@@ -13,7 +13,8 @@ use std::{
 };
 
 use kontiki::{
-    Retry, Timestamp,
+    Retry,
+    clock::Timestamp,
     db::{Persistent, Rules},
 };
 use kontiki_sqlite::{

@@ -12,9 +12,11 @@ use std::{
 };
 
 use kontiki::{
-    Config, Index, MemoryDisk, NodeId, Raft, SnapshotTransfer, Timestamp,
+    Config, Index, NodeId, Raft,
+    clock::Timestamp,
     db::Database as _,
     remote::{Client, Connection, RequestOf, ResponseOf},
+    storage::{MemoryDisk, SnapshotTransfer},
 };
 use kontiki_log::Receiving;
 use kontiki_raft::Input;

@@ -10,7 +10,7 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use kontiki::Problem;
+use kontiki::health::Problem;
 use kontiki_http::{Access, router};
 use kontiki_sqlite::{
     Db,

@@ -7,7 +7,8 @@ use kontiki_raft::Timestamp;
 use tokio::sync::oneshot;
 
 use crate::{
-    GroupError, Placement,
+    GroupError,
+    groups::Placement,
     multi::{
         HostLane,
         net::{

@@ -20,8 +20,8 @@ use super::{
     hello::{self, Accepted, HelloError},
 };
 use crate::{
-    HostId,
     codec::frame::take_frame,
+    groups::HostId,
     multi::FrameSink,
     transport::tcp::{
         Arrival, Listener,

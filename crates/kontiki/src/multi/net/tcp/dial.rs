@@ -21,8 +21,8 @@ use super::{
     hello::{self, HelloError},
 };
 use crate::{
-    HostId,
     codec::frame::put_frame,
+    groups::HostId,
     multi::{FrameSink, HostLane},
     transport::tcp::{
         Endpoint,

@@ -6,7 +6,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::NetworkSettings;
 use crate::{
-    HostId,
+    groups::HostId,
     multi::HostLane,
     transport::tcp::{outdated::Outdated, stream::Stream},
 };

@@ -25,7 +25,7 @@ use self::{
     open::OpenConnections,
 };
 use crate::{
-    HostId,
+    groups::HostId,
     multi::{FrameSink, HostLane, Network},
     transport::tcp::{Connector, Listener, outdated::OutdatedPeers},
 };

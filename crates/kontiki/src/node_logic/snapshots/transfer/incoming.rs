@@ -215,7 +215,7 @@ mod tests {
         super::{OutgoingTransfer, take_message},
         *,
     };
-    use crate::SnapshotOffer;
+    use crate::storage::SnapshotOffer;
 
     fn payload(frame: &[u8]) -> Bytes {
         take_message(&mut BytesMut::from(frame)).unwrap().unwrap()

@@ -5,8 +5,9 @@ use std::fmt;
 use kontiki_raft::{Session, Term};
 
 use crate::{
-    Bytes, SnapshotOffer,
+    Bytes,
     codec::{DecodeError, Reader, frame::put_frame, put, put_bytes, put_offer},
+    storage::SnapshotOffer,
 };
 
 /// A message from the sender.

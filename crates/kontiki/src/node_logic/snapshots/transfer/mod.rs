@@ -28,8 +28,9 @@ pub use self::{
 };
 pub use crate::codec::frame::FrameError;
 use crate::{
-    Bytes, CHUNK_BYTES_MAX, SnapshotOffer,
+    Bytes,
     codec::{DecodeError, frame::take_frame},
+    storage::{CHUNK_BYTES_MAX, SnapshotOffer},
 };
 
 /// The maximum number of chunks that are in flight or not written yet.

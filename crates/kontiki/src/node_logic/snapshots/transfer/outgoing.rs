@@ -8,7 +8,7 @@ use super::{
     TransferError,
     messages::{ReceiverMessage, SenderMessage, chunk_frame},
 };
-use crate::{Bytes, SnapshotOffer};
+use crate::{Bytes, storage::SnapshotOffer};
 
 /// The size of a send queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

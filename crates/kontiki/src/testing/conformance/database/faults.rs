@@ -13,11 +13,12 @@ use serde::{Deserialize, Serialize};
 
 use super::{Checked, DatabaseFixture, Error, Transaction, add, ensure, failed, open, row};
 use crate::{
-    Batch, Command, Context, SnapshotWriter as _, StateMachine as _, TypedResponse,
+    Batch, Command, Context, SnapshotWriter as _, StateMachine as _,
     db::{
         Abort, Database, DatabaseError, Digest, Interrupt, Never, Persistent, Protocol,
         Transactional, TypedMachine as _, control::poll_upgrade, digest::Scope,
     },
+    state::TypedResponse,
 };
 
 /// Each command adds 1 to the number of key 1. Migration 2 adds 100, and fails if the sum is odd.

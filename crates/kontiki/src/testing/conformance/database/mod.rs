@@ -13,10 +13,11 @@ use kontiki_raft::{Bytes, EntryId};
 
 use super::{Checked, Violation, ensure, named};
 use crate::{
-    Batch, Command, Context, SnapshotWriter as _, StateMachine as _, TypedResponse,
+    Batch, Command, Context, SnapshotWriter as _, StateMachine as _,
     db::{
         Abort, Database, Never, Persistent, Protocol, RowChanges, Transactional, TypedMachine as _,
     },
+    state::TypedResponse,
 };
 
 /// How the [database suite](super::database) stores numbers by key in a [`Database`].

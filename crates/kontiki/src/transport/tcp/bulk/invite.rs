@@ -16,13 +16,15 @@ use tokio::{
 
 use super::receive;
 use crate::{
-    Lane,
     error::with_causes,
-    transport::tcp::{
-        Shared,
-        handshake::Channel,
-        lane::{FETCH, dial},
-        stream::Stream,
+    transport::{
+        Lane,
+        tcp::{
+            Shared,
+            handshake::Channel,
+            lane::{FETCH, dial},
+            stream::Stream,
+        },
     },
 };
 

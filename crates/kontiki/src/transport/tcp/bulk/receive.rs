@@ -13,11 +13,11 @@ use tokio::{
 
 use super::{Broken, FileLock, blocking, read_message, write};
 use crate::{
-    Reception, SnapshotSink,
     error::with_causes,
     node_logic::transfer::{
         IncomingTransfer, Offered, Refusal, SinkJob, TransferError, last_frame,
     },
+    storage::{Reception, SnapshotSink},
     transport::tcp::{
         Shared,
         stream::{Reader, Stream, Writer, split},

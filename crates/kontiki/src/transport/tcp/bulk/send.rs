@@ -12,14 +12,17 @@ use tokio::{sync::oneshot, task::JoinHandle};
 
 use super::{Broken, blocking, invite::invite, read_message, write};
 use crate::{
-    Backlog, SnapshotSource, SnapshotTransfer,
     error::with_causes,
     node_logic::transfer::{OutgoingTransfer, TransferError},
-    transport::tcp::{
-        Shared,
-        handshake::Channel,
-        lane::dial,
-        stream::{Stream, split},
+    storage::{SnapshotSource, SnapshotTransfer},
+    transport::{
+        Backlog,
+        tcp::{
+            Shared,
+            handshake::Channel,
+            lane::dial,
+            stream::{Stream, split},
+        },
     },
 };
 

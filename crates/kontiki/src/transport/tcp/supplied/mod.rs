@@ -24,7 +24,7 @@ use super::{
     listener::{Arrival, Origin},
     stream::{Stream, boxed},
 };
-use crate::BoxFuture;
+use crate::clock::BoxFuture;
 
 /// The time limit of the hook, which may also resolve the address and greet a proxy.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -36,7 +36,7 @@ type Hook = dyn Fn(String) -> BoxFuture<'static, io::Result<Stream>> + Send + Sy
 
 /// Carries the default transport over byte streams that the application supplies, such as those of a
 /// shared port, a tunnel or Unix sockets. Pass it to [`Builder::streams`](crate::Builder::streams) or
-/// [`HostBuilder::streams`](crate::HostBuilder::streams).
+/// [`HostBuilder::streams`](crate::groups::HostBuilder::streams).
 ///
 /// The node calls your hook for each outgoing connection, and you pass each incoming one to
 /// [`accept`](Self::accept). Start accepting before the node starts, because a new node waits for its
@@ -46,7 +46,7 @@ type Hook = dyn Fn(String) -> BoxFuture<'static, io::Result<Stream>> + Send + Sy
 /// # #[cfg(unix)] {
 /// use std::io;
 ///
-/// use kontiki::Streams;
+/// use kontiki::transport::Streams;
 /// use tokio::net::{UnixListener, UnixStream};
 ///
 /// /// Each address, such as `a:1`, names a Unix socket.

@@ -9,9 +9,11 @@ use std::{
 use kontiki_tls::Secret;
 
 use crate::{
-    Streams,
     testing::conformance,
-    transport::tcp::{ConfiguredTcp, Connector, Hints, Security},
+    transport::{
+        Streams,
+        tcp::{ConfiguredTcp, Connector, Hints, Security},
+    },
 };
 
 /// Connects to whichever of `network` listens on the address.

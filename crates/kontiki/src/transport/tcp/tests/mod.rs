@@ -12,10 +12,10 @@ use tokio::{
 
 use super::{handshake::HandshakeRequest, *};
 use crate::{
-    Backlog, Bytes, Fault, KnownStores,
+    Bytes, Fault,
     codec::{self, frame},
     node_logic::lifecycle::lineage::Lineage,
-    transport::{InboxReceiver, Notice},
+    transport::{Backlog, InboxReceiver, KnownStores, Notice},
 };
 
 #[cfg(feature = "tls")]
@@ -461,7 +461,7 @@ async fn the_backlog_counts_queued_messages_but_not_sent_ones() {
         // The sending task has no chance to run between these.
         subject.links.send(Envelope { to: NodeId(2), message: message(batch) });
     }
-    let bytes = 3 * u64::try_from(crate::message_bytes(&message(1))).unwrap();
+    let bytes = 3 * u64::try_from(crate::transport::message_bytes(&message(1))).unwrap();
     let expected = PeerBacklog {
         peer: NodeId(2),
         control: Backlog { count: 3, bytes },

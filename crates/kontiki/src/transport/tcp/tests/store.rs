@@ -17,7 +17,10 @@ use tokio::{
     task::JoinSet,
 };
 
-use crate::{Bytes, Reception, SnapshotOffer, SnapshotSink, SnapshotSource, SnapshotStore};
+use crate::{
+    Bytes,
+    storage::{Reception, SnapshotOffer, SnapshotSink, SnapshotSource, SnapshotStore},
+};
 
 /// The size of a chunk.
 pub(super) const CHUNK_BYTES: usize = 5;

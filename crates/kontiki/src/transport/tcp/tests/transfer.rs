@@ -8,8 +8,8 @@ use super::{
     *,
 };
 use crate::{
-    SnapshotOffer, SnapshotTransfer,
     node_logic::transfer::{OutgoingTransfer, take_message},
+    storage::{SnapshotOffer, SnapshotTransfer},
 };
 
 /// The sender `n1` and the receiver `n2`, connected through a proxy.
@@ -134,7 +134,7 @@ async fn an_unreachable_follower_fetches_its_snapshot() {
 async fn maximum_size_chunks_are_delivered() {
     let mut pair = pair().await;
     let content: Vec<u8> = (0..9 << 20).map(|at: u32| at.to_le_bytes()[at as usize % 3]).collect();
-    let offer = snapshot_in_chunks(9, &pair.membership, &content, crate::CHUNK_BYTES_MAX);
+    let offer = snapshot_in_chunks(9, &pair.membership, &content, crate::storage::CHUNK_BYTES_MAX);
     assert_eq!(offer.chunk_count, 9);
     pair.sent.add(&offer, &content);
     pair.send(offer.meta.last, 1);

@@ -6,7 +6,10 @@ use std::{
     sync::{Arc, Condvar, Mutex},
 };
 
-use kontiki::{Disk, DiskFile, DiskSpace};
+use kontiki::{
+    Disk,
+    storage::{DiskFile, DiskSpace},
+};
 use kontiki_test_support::DiskHooks;
 
 use crate::support::{WAIT_LIMIT, eventually};

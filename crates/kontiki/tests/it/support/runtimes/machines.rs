@@ -9,8 +9,8 @@ use std::{
 };
 
 use kontiki::{
-    Application, Batch, Bytes, Command, Context, Disk, DiskFile, EntryId, ExecuteError, Index,
-    ProposeError, Raft, Rejection, SessionError, StateMachine, Typed,
+    Application, Batch, Bytes, Command, Context, Disk, EntryId, ExecuteError, Index, ProposeError,
+    Raft, Rejection, SessionError, StateMachine, Typed, storage::DiskFile,
 };
 use kontiki_disk::sim::SimDisk;
 use serde::{Deserialize, Serialize};

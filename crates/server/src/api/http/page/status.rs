@@ -18,7 +18,12 @@ use http::{
     header::{CACHE_CONTROL, CONTENT_TYPE, ORIGIN},
 };
 use http_body::Frame;
-use kontiki::{Health, MemberRole, ProgressState, Promotion, Role, Status, with_causes};
+use kontiki::{
+    MemberRole, Role, Status,
+    health::{Health, ProgressState},
+    protocol::Promotion,
+    with_causes,
+};
 use serde_json::{Value, json};
 use tokio::{
     sync::mpsc,
