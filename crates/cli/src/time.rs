@@ -35,6 +35,10 @@ fn parse_at(text: &str, now: SystemTime) -> Result<Time, String> {
     let Some(age) = text.strip_suffix("ago").or_else(|| text.strip_prefix('-')) else {
         return Ok(Time { at: parse_absolute(text)?.into(), is_relative: false });
     };
+    // humantime takes it for months.
+    if age.split(|c: char| !c.is_alphabetic()).any(|unit| unit == "M") {
+        return Err("the unit `M` is ambiguous; write `m` or `months`".to_owned());
+    }
     let age = humantime::parse_duration(age.trim()).map_err(|error| error.to_string())?;
     let at = now.checked_sub(age).filter(|at| UNIX_EPOCH <= *at).ok_or("it is before 1970")?;
     Ok(Time { at, is_relative: true })
@@ -130,6 +134,7 @@ mod tests {
             ("4711", "revision"),
             ("20260301", "date"),
             ("10 ago", "unit"),
+            ("10M ago", "`M` is ambiguous"),
             ("-10", "unit"),
             ("100 years ago", "before 1970"),
             ("2026-02-30T09:30:00Z", "does not exist"),

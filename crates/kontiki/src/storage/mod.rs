@@ -1,6 +1,7 @@
 //! The log, snapshot files, the file system, and offline recovery.
 //!
-//! A node uses a [`FileLog`] unless you pass another [`LogStore`]. See the guides to
+//! A node uses a [`FileLog`](crate::FileLog) unless you pass another [`LogStore`](crate::LogStore).
+//! See the guides to
 //! [custom storage](crate::guides::storage_and_transports) and [recovery](crate::guides::recovery).
 
 pub(crate) mod log_store;

@@ -55,7 +55,7 @@ fn the_smallest_member_is_blocked_and_then_agrees_with_the_others() {
         set end 5000000";
     for seed in 1..=tier::runs(3) {
         let scenario: Scenario = format!("{scenario}\nset seed {seed}").parse().unwrap();
-        assert_eq!(scenario.trial, swarm::Trial::ServerMemory);
+        assert_eq!(scenario.trial, kontiki_sim::scenario::Trial::ServerMemory);
         swarm::play(&scenario).unwrap_or_else(|failure| panic!("seed {seed}: {failure}"));
     }
 }

@@ -46,9 +46,7 @@ impl<E: Extension> Local<E> {
         raft: Raft<Persistent<Sql<E>, Sqlite>>,
         transactions: transaction::Queue,
     ) -> Self {
-        let link = Self { raft, transactions: Arc::new(transactions) };
-        let timeout = link.patience();
-        Self { raft: link.raft.with_timeout(timeout), ..link }
+        Self { raft, transactions: Arc::new(transactions) }
     }
 
     /// A write must have the time to be rehearsed and applied.
@@ -64,7 +62,7 @@ impl<E: Extension> Requests<E> for Local<E> {
         &self,
         command: SqlCommand<E::Command>,
     ) -> Result<SqlResponse<E::Response>, Error> {
-        Ok(self.raft.execute(command).await?)
+        Ok(self.raft.clone().with_timeout(self.patience()).execute(command).await?)
     }
 
     async fn query(&self, query: SqlQuery<E::Query>) -> Result<SqlAnswer<E::Answer>, Error> {

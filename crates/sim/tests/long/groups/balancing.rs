@@ -106,7 +106,7 @@ fn a_replica_is_no_target_while_its_state_is_corrupt() {
     let mut cluster = Cluster::after_restart(6, |builder| builder);
     for (is_corrupt, leaders) in [(true, 0), (false, 2)] {
         (1..=6).for_each(|group| {
-            kontiki::unstable::set_state_corrupt(&cluster.raft(3, group), is_corrupt).unwrap()
+            kontiki::unstable::set_state_corrupt(&cluster.raft(3, group), is_corrupt).unwrap();
         });
         cluster.run(30_000);
         assert_eq!(cluster.status(3).leaders, leaders);
@@ -120,7 +120,7 @@ fn a_graceful_stop_passes_no_group_to_a_corrupt_replica() {
         cluster.run(30_000);
         assert_eq!(cluster.leader_counts([1, 2, 3]), [2; 3]);
         (1..=6).for_each(|group| {
-            kontiki::unstable::set_state_corrupt(&cluster.raft(corrupt, group), true).unwrap()
+            kontiki::unstable::set_state_corrupt(&cluster.raft(corrupt, group), true).unwrap();
         });
         cluster.run(10_000);
         cluster.restart_gracefully(3);
