@@ -78,8 +78,9 @@ pub use server::{RunningServer, Server, witness::RunningWitness};
 pub use {
     api::http::page,
     config::Url,
+    environment::allocator::register_allocator,
     kontiki::{unstable::lifecycle::join, with_causes},
-    memory::{allocator::register_allocator, detection::detected_hard_limit},
+    memory::detection::detected_hard_limit,
     server::{
         inspect::{
             BackupHash, backup_users,

@@ -112,8 +112,13 @@ fn founders_agree_on_ids_with_https_peer_urls() {
     };
     let ids = async |member: usize| {
         let client = client_of(&endpoint(member)).await;
-        until("a lease", async || client.clone().lease_grant(60, None).await.ok()).await;
-        let listed = client.clone().member_list().await.unwrap();
+        // A member announces its ID together with its client URLs.
+        let is_announced = |member: &etcd_client::Member| !member.client_urls().is_empty();
+        let listed = until("every member has announced itself", async || {
+            let listed = client.clone().member_list().await.ok();
+            listed.filter(|listed| listed.members().iter().all(is_announced))
+        })
+        .await;
         listed.members().iter().map(etcd_client::Member::id).collect::<Vec<_>>()
     };
     run(async {

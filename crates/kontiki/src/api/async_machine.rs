@@ -7,8 +7,12 @@ use tokio::runtime::Handle;
 
 use crate::{
     Batch, Command, SnapshotWriter, StateMachine,
-    session::{SessionBatch, SessionChanges, SessionRows},
-    state::{DurableLog, StateHash},
+    machine::{
+        StateHash,
+        durable_log::DurableLog,
+        session_batch::SessionBatch,
+        sessions::{SessionChanges, SessionRows},
+    },
 };
 
 /// A [`StateMachine`] with async methods. Wrap it in [`BlockOn`] to run it.

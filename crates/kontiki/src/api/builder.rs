@@ -18,10 +18,12 @@ use crate::{
     Compaction, LogStore, Raft, StateMachine,
     backup::{Source, StateKind, import},
     clock::{Clock, lease_drift},
-    machine::snapshots::SessionCodec,
+    machine::{
+        sessions::{SessionLimits, SessionResponse},
+        snapshots::SessionCodec,
+    },
     node_logic::lifecycle::record::Scope,
     runtime::handle_parts::Adapter,
-    session::{SessionLimits, SessionResponse},
     transport::{Streams, Transport, isolation::Isolation, tcp::Connector},
 };
 

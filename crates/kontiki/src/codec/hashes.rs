@@ -9,7 +9,7 @@
 use kontiki_raft::{Bytes, Index};
 
 use super::{DecodeError, Reader, VERSION, put, put_len, tag};
-use crate::state::AppliedHash;
+use crate::machine::applied_hash::AppliedHash;
 
 /// Appends the encoding of `hashes` to `buf`, for use by custom transports.
 pub fn encode_hashes(hashes: &[AppliedHash], buf: &mut Vec<u8>) {

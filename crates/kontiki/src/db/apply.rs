@@ -19,11 +19,13 @@ use super::{
 };
 use crate::{
     Command, Context,
-    machine::{applied_hash::mix, session_batch::Fresh},
-    session::{SessionBatch, SessionResponse as _},
-    state::TypedResponse,
+    machine::{
+        applied_hash::mix,
+        session_batch::{Fresh, SessionBatch},
+        sessions::SessionResponse as _,
+    },
     typed::{
-        FIRST_VERSION,
+        FIRST_VERSION, TypedResponse,
         encoding::{Record, foreign},
         protocol,
         response::Outcome,

@@ -22,10 +22,9 @@ use super::{
 use crate::{
     Batch, Builder, Command, StateMachine,
     backup::space::reserve_bytes,
-    session::{SessionBatch, SessionRows},
-    state::{StateHash, TypedResponse},
+    machine::{StateHash, session_batch::SessionBatch, sessions::SessionRows},
     typed::{
-        FIRST_VERSION,
+        FIRST_VERSION, TypedResponse,
         encoding::{Record, invalid},
         execute::Client,
         protocol,

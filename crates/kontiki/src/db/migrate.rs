@@ -14,7 +14,7 @@ use super::{
     rows::State,
     runner::Runner,
 };
-use crate::{Context, state::LevelStatement, typed::response::Outcome, with_causes};
+use crate::{Context, api::feature_levels::LevelStatement, typed::response::Outcome, with_causes};
 
 impl<A: Transactional<D>, D: Database> Persistent<A, D> {
     pub(super) fn apply_control(&mut self, at: EntryId, control: Control) -> io::Result<()> {

@@ -18,7 +18,7 @@ use kontiki_disk::ByteReader;
 use kontiki_raft::{Index, NodeId, StoreId};
 
 use super::{DatabaseError, Rows, Rules, control::verdict::Majority};
-use crate::session::SessionRows;
+use crate::machine::sessions::SessionRows;
 
 const STATE: &[u8] = b"state";
 const OWNER: &[u8] = b"owner";

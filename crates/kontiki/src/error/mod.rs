@@ -10,10 +10,10 @@ pub(crate) mod fence;
 use std::{error::Error, io, path::PathBuf, sync::Arc};
 
 use kontiki_disk::DiskError;
+use kontiki_log::shared::HostId;
 use kontiki_raft::{EntryId, Index, NodeId, Rejection, RestoreError, StoreId};
 
 use self::{backup::BackupError, discover::DiscoverError, fence::Fence};
-use crate::groups::HostId;
 
 /// Where an operator finds the steps to continue from before an entry that no node can apply.
 pub(crate) const ENTRY_PROCEDURE: &str =

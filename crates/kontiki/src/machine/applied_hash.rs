@@ -12,7 +12,7 @@
 
 use kontiki_raft::{Entry, Index, Payload};
 
-use crate::state::StateHash;
+use crate::machine::StateHash;
 
 /// A node's hashes at one applied index. Members with the same log and state produce the same
 /// hashes.

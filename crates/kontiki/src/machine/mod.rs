@@ -14,8 +14,7 @@ use kontiki_raft::{Bytes, EntryId, Index, Membership, StoreId};
 
 use crate::{
     Builder,
-    session::{SessionBatch, SessionRows},
-    state::DurableLog,
+    machine::{durable_log::DurableLog, session_batch::SessionBatch, sessions::SessionRows},
 };
 
 /// The application state that Raft replicates. Every node applies the same commands in the same

@@ -8,9 +8,9 @@ use crate::{
     Command,
     machine::{
         cancellation::Cancellation,
+        sessions::{SessionChanges, SessionId, SessionStep},
         snapshots::{Reply, Sessions},
     },
-    session::{SessionChanges, SessionId, SessionStep},
 };
 
 /// Committed entries that may belong to client sessions. See

@@ -1,8 +1,9 @@
 //! The metrics of a [`Host`](crate::Host). Their number does not depend on the number of groups.
 
+use kontiki_log::shared::HostId;
 use metrics::{Gauge, Histogram, Unit, describe_gauge, describe_histogram, gauge, histogram};
 
-use crate::groups::{HostId, HostStatus};
+use crate::multi::HostStatus;
 
 #[derive(Debug)]
 pub(crate) struct HostMetrics {

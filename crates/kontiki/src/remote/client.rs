@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     api::client_session::{DEFAULT_TIMEOUT, RETRY_BACKOFF, Sequencer, deadline_after},
-    session::SessionId,
+    machine::sessions::SessionId,
     typed::protocol,
     with_causes,
 };

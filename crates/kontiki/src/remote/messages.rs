@@ -5,7 +5,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::{Never, Overview, Protocol};
-use crate::{api::client_session::SequenceGuard, session::SessionId, typed::encoding};
+use crate::{api::client_session::SequenceGuard, machine::sessions::SessionId, typed::encoding};
 
 /// No cluster has this origin. A query with it does not run, and returns the server's origin instead.
 /// Kontiki 0.1.3 responds as to any foreign origin.

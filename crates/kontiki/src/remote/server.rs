@@ -15,10 +15,11 @@ use crate::{
     Typed,
     api::client_session::{DEFAULT_TIMEOUT, deadline_after},
     db::{Database, Persistent, QueryError, Transactional, TypedMachine},
+    machine::sessions::{SessionCommand, SessionId, SessionRefusal},
     node_logic::{Reply, lifecycle::lineage::SessionOrigin},
-    session::{SessionCommand, SessionId, SessionRefusal},
-    state::TypedResponse,
-    typed::{protocol::Purpose, response, slow_queries::QueryKey, versions::Negotiation},
+    typed::{
+        TypedResponse, protocol::Purpose, response, slow_queries::QueryKey, versions::Negotiation,
+    },
 };
 
 /// How long a request waits until it can be proposed. A client abandons its first call after two

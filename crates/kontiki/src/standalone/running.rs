@@ -16,6 +16,7 @@ use super::{
 use crate::{
     Fault, StateMachine, Status,
     clock::Clock,
+    machine::applied_hash::AppliedHash,
     node_logic::{
         ApplyJob, LogJob, StoredRead, discard_diverged, lifecycle::history::Summary,
         remove_fallback, remove_snapshots_upto,
@@ -27,7 +28,6 @@ use crate::{
         scheduler::Scheduler,
         worker::{CancelOnDrop, Workers},
     },
-    state::AppliedHash,
     storage::SnapshotTransfer,
     transport::{Inbox, InboxReceiver, KnownStores, Links, guard::Guard},
 };

@@ -8,13 +8,13 @@ use kontiki_raft::{Index, NodeId, StoreId};
 use super::start::{blocking, random, setting};
 use crate::{
     Builder, StartError, StateMachine,
+    machine::sessions::SessionLimits,
     node_logic::lifecycle::{
         join::overlap,
         lineage::hash,
         reservation::Reservation,
         seeds::{Search, Settings},
     },
-    session::SessionLimits,
     transport::tcp::{ADDRESS_BYTES_MAX, ConfiguredTcp},
 };
 

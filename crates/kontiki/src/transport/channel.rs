@@ -23,7 +23,7 @@ use tokio::{
 use crate::{
     Fault,
     clock::BoxFuture,
-    state::AppliedHash,
+    machine::applied_hash::AppliedHash,
     storage::{Reception, SnapshotTransfer},
     transport::{DiscoverError, Discovered, Inbox, Lane, Links, Local, StoreCheck, Transport},
 };

@@ -8,12 +8,11 @@ use std::{
     },
 };
 
-use kontiki_raft::{Membership, NodeId, Session};
+use kontiki_raft::{Envelope, Extension, Membership, NodeId, Session};
 
 use crate::{
     clock::BoxFuture,
-    protocol::{Envelope, Extension},
-    state::AppliedHash,
+    machine::applied_hash::AppliedHash,
     storage::SnapshotTransfer,
     transport::{Inbox, Links, Local, PeerBacklog, PeerTraffic, Transport},
 };

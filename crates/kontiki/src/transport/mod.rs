@@ -33,8 +33,8 @@ use crate::{
     Fault, Fence, ProposeError,
     clock::BoxFuture,
     error::with_causes,
+    machine::applied_hash::AppliedHash,
     node_logic::lifecycle::enroll::Enrollment,
-    state::AppliedHash,
     storage::{SnapshotStore, SnapshotTransfer},
 };
 pub use crate::{error::discover::DiscoverError, node_logic::transfer::outgoing::Backlog};

@@ -11,8 +11,9 @@ use super::{
     migration_failure::MigrationFailure,
 };
 use crate::{
-    Raft, ReadError, Retry, SessionError, api::client_session::RETRY_BACKOFF,
-    state::FeatureLevelTooLow, with_causes,
+    Raft, ReadError, Retry, SessionError,
+    api::{client_session::RETRY_BACKOFF, feature_levels::FeatureLevelTooLow},
+    with_causes,
 };
 
 /// Adds remote queries to an [`Application`].

@@ -13,7 +13,7 @@ use super::{
     stamp::Stamp,
     versions::{Negotiation, Process, Stage, negotiate},
 };
-use crate::{Builder, machine::snapshots::SessionCodec, state::LevelStatement};
+use crate::{Builder, api::feature_levels::LevelStatement, machine::snapshots::SessionCodec};
 
 /// A typed state machine's side of the [negotiation](super::versions).
 #[derive(Debug)]

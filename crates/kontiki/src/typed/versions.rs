@@ -22,8 +22,8 @@ use super::{
     initial::InitialState,
 };
 use crate::{
-    FeatureLevels, ProposeError, SessionError, StateMachine, api::handle::WeakRaft,
-    state::LevelStatement,
+    FeatureLevels, ProposeError, SessionError, StateMachine,
+    api::{feature_levels::LevelStatement, handle::WeakRaft},
 };
 
 pub(crate) const RETRY_BACKOFF: Duration = Duration::from_millis(250);

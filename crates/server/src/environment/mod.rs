@@ -5,6 +5,7 @@
 //! [`kontiki::Raft`]. The simulator supplies deterministic implementations, so code that it runs
 //! must also use `biased` in every `select!`.
 
+pub(crate) mod allocator;
 mod blocking;
 mod replication;
 mod system;

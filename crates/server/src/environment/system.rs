@@ -13,8 +13,7 @@ use kontiki::clock::{Clock as _, MonotonicClock, Timestamp};
 use ring::rand::{SecureRandom as _, SystemRandom};
 use tokio::{runtime::Handle, task, time};
 
-use super::{BoxFuture, Completion, Env, Environment, blocking::BlockingPool};
-use crate::memory::allocator;
+use super::{BoxFuture, Completion, Env, Environment, allocator, blocking::BlockingPool};
 
 /// A tenth of the time for which the allocator of `kontiki serve` retains freed memory.
 const ALLOCATOR_WAIT: Duration = Duration::from_millis(100);

@@ -24,7 +24,6 @@
 //! - After a resize, open connections keep their limits. The limits per user, the Raft and store
 //!   queues and the allocator's settings change only at the next start.
 
-pub(crate) mod allocator;
 pub(crate) mod clients;
 mod data;
 mod deletion;

@@ -4,7 +4,7 @@ macro_rules! whats {
     ($($(#[$doc:meta])* $name:ident $word:literal $count:literal,)*) => {
         /// A fault or operator action in a scenario.
         ///
-        /// A node argument is either [`LEADER`](crate::scenario::LEADER) or a number that wraps around the existing nodes. A
+        /// A node argument is either `LEADER` or a number that wraps around the existing nodes. A
         /// member argument wraps around the committed membership.
         #[doc(alias = "StepKind", alias = "fault")]
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

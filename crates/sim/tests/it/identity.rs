@@ -39,7 +39,7 @@ fn a_replaced_founder_that_is_wiped_again_is_fenced() {
 #[test]
 fn a_founder_may_start_for_the_first_time_after_its_replacement() {
     assert_passes_with(45, "leftover disk started");
-    assert_passes_with(60, "leftover disk started");
+    assert_passes_with(65, "leftover disk started");
 }
 
 /// Also fails if a change to the simulation has given the seed another scenario.

@@ -31,7 +31,6 @@ const LIBRARY_LAYERS: &[&str] = &[
     "protocol",
     "session",
     "state",
-    "host",
     "unstable",
     "testing",
     "remote",
@@ -52,7 +51,6 @@ const LIBRARY_LAYERS: &[&str] = &[
     "state_kind",
     "clock",
     "platform",
-    "targets",
 ];
 
 const CLI_LAYERS: &[&str] = &[

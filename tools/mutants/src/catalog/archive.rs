@@ -93,8 +93,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "server",
         patches: &[(
             "without_secret",
-            "let secret = Bytes::new();",
-            "let secret = Bytes::from(\"key\");",
+            "HeaderRecord { secret: Bytes::new(),",
+            "HeaderRecord { secret: Bytes::from(\"key\"),",
         )],
     },
 ];

@@ -68,9 +68,9 @@ fn the_users_of_206c5d1_do_not_count_as_keys_for_an_import() {
         let mut servers = unpack(OF_206C5D1);
         (1..3).for_each(|index| servers.mark_removed(index));
         servers.start(0);
-        servers.until_ready(0).await;
         let endpoint = servers.endpoint(0);
         let as_root = |args: &[&str]| ask(&endpoint, &[args, &["--user=root:r"]].concat());
+        as_root(&["get", "absent"]);
         let users = as_root(&["user", "list"]);
         as_root(&["del", "--prefix", ""]);
         let from = source.endpoint(0);
@@ -78,7 +78,7 @@ fn the_users_of_206c5d1_do_not_count_as_keys_for_an_import() {
         assert!(output.contains("All revisions were preserved"), "{output}");
         servers.kill(0);
         servers.start(0);
-        servers.until_ready(0).await;
+        as_root(&["get", "absent"]);
         assert_eq!(as_root(&["user", "list"]), users);
     }));
 }

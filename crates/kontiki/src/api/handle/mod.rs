@@ -24,8 +24,7 @@ pub(crate) use self::weak::WeakRaft;
 use super::client_session::{DEFAULT_TIMEOUT, deadline_after};
 use crate::{
     Fault, ProposeError, ReadError, SnapshotError, StateMachine,
-    health::NodeIdentity,
-    node_logic::{SessionPolicy, lifecycle::record::Record},
+    node_logic::{SessionPolicy, lifecycle::record::Record, status::NodeIdentity},
     runtime::{
         handle_parts::{APPLIES_FOR, Adapter, HandleParts, Phase},
         intake::Intake,

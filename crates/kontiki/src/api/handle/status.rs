@@ -5,8 +5,9 @@ use tokio::sync::{oneshot, watch};
 
 use super::Raft;
 use crate::{
-    Fault, ReadError, StateMachine, Status, health::NodeIdentity,
-    node_logic::lifecycle::lineage::Lineage, runtime::request::Request,
+    Fault, ReadError, StateMachine, Status,
+    node_logic::{lifecycle::lineage::Lineage, status::NodeIdentity},
+    runtime::request::Request,
 };
 
 impl<S: StateMachine> Raft<S> {

@@ -2,7 +2,7 @@
 
 use metrics::{Label, describe_gauge, gauge};
 
-use crate::{db::DatabaseStatus, health::NodeIdentity};
+use crate::{db::DatabaseStatus, node_logic::status::NodeIdentity};
 
 pub(super) struct Reporter {
     identity: NodeIdentity,

@@ -10,8 +10,8 @@ use crate::{
     ProposeError, StateMachine,
     api::handle::WeakRaft,
     db::{Database, Persistent, Transactional},
-    health::NodeIdentity,
     machine::applied_hash::mix,
+    node_logic::status::NodeIdentity,
     typed::{
         stamp::Stamp,
         versions::{Gate, RETRY_BACKOFF},

@@ -16,10 +16,12 @@ use crate::{
         error::catch_engine_panic, legacy::Quirk, rows::Stored, runner::Runner, space_to_keep,
         syncer::lock,
     },
-    machine::session_batch::Fresh,
-    session::{SessionResponse as _, SessionTable},
-    state::TypedResponse,
+    machine::{
+        session_batch::Fresh,
+        sessions::{SessionResponse as _, SessionTable},
+    },
     typed::{
+        TypedResponse,
         encoding::{REFUSAL, Record, header},
         protocol::{self, Purpose},
         response::Outcome,

@@ -110,7 +110,7 @@ mod tests {
     use kontiki_raft::Index;
 
     use super::*;
-    use crate::session::{SessionId, SessionStep};
+    use crate::machine::sessions::{SessionId, SessionStep};
 
     const LIMITS: SessionLimits = SessionLimits { session_count_max: 9, answer_bytes_max: 300 };
 

@@ -2,12 +2,9 @@
 
 use std::sync::Arc;
 
-use crate::{
-    Fault, ProposeError, ReadError, StartError,
-    backup::BackupError,
-    groups::{GroupId, HostId},
-    with_causes,
-};
+use kontiki_log::shared::{GroupId, HostId};
+
+use crate::{Fault, ProposeError, ReadError, StartError, backup::BackupError, with_causes};
 
 /// The error returned by the group operations of a [`Host`](crate::Host).
 #[derive(Clone, Debug, thiserror::Error)]

@@ -13,8 +13,10 @@ use crate::{
     Builder, Raft, StartError, StateMachine, StoreId,
     backup::{BackupError, BackupInfo, StateKind},
     clock::Clock,
-    health::NodeIdentity,
-    machine::snapshots::{self, SessionCodec, Sessions},
+    machine::{
+        sessions::SessionResponse,
+        snapshots::{self, SessionCodec, Sessions},
+    },
     metrics::NodeMetrics,
     multi::{
         GroupError,
@@ -28,13 +30,13 @@ use crate::{
             open::{OpenOptions, OpenedNode, StoredNode},
             owner::check_owner,
         },
+        status::NodeIdentity,
     },
     runtime::{
         driver::{Driver, DriverParts},
         handle_parts::HandleParts,
         queue_budget::QueueBudget,
     },
-    session::SessionResponse,
 };
 
 type Callback<T> = Box<dyn Fn(GroupId) -> io::Result<T> + Send + Sync>;

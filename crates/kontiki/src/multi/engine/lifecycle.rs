@@ -23,7 +23,6 @@ use tokio::sync::watch;
 use super::{Engine, Input, Reply, recovery::Recovery, subscriptions::closed_event};
 use crate::{
     Fault, GroupError, HostEvent, StartError,
-    health::NodeIdentity,
     multi::{
         Pool,
         api::machines::{OpenParts, Opened},
@@ -31,6 +30,7 @@ use crate::{
         net::wire::GroupMessage,
         replica::{group::Group, instance::Occupancy, lineage, placement},
     },
+    node_logic::status::NodeIdentity,
     runtime::handle_parts::Phase,
     transport::group_span,
     with_causes,

@@ -14,7 +14,7 @@ use crate::{
         self, DecodeError, Reader, frame::COPIED_BYTES_MAX, put, put_bytes, put_entry_id,
         put_membership,
     },
-    state::AppliedHash,
+    machine::applied_hash::AppliedHash,
 };
 
 /// Identifies the process that sent a frame.

@@ -25,12 +25,14 @@ use super::snapshot_slots::{Capture, CaptureStep, SnapshotSlot};
 use crate::{
     Fault, StateMachine,
     clock::Clock,
-    health::NodeIdentity,
-    machine::snapshots::{self, Frozen},
+    machine::{
+        applied_hash::AppliedHash,
+        snapshots::{self, Frozen},
+    },
     multi::{Job, Pool, engine},
     node_logic::{
         Allowance, Applier, ApplyEvent, ApplyJob, Control, LogEvent, LogJob, PurgeUrgency,
-        StoredRead, discard_diverged, remove_fallback, remove_snapshots_upto,
+        StoredRead, discard_diverged, remove_fallback, remove_snapshots_upto, status::NodeIdentity,
     },
     runtime::{
         driver::{Driver, Resources, Waiter, WorkerEvent},
@@ -40,7 +42,6 @@ use crate::{
         worker::CancelOnDrop,
     },
     standalone::apply_thread,
-    state::AppliedHash,
     storage::SnapshotTransfer,
     transport::Notice,
 };

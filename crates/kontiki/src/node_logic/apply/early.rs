@@ -5,7 +5,7 @@
 
 use kontiki_raft::RaftCore;
 
-use crate::state::DurableLog;
+use crate::machine::durable_log::DurableLog;
 
 #[derive(Debug)]
 pub(crate) struct EarlyApply {

@@ -21,15 +21,14 @@ use crate::{
     Batch, Command, Fault, LogFailure, LogReader, ReadError, StateMachine,
     error::ENTRY_PROCEDURE,
     machine::{
-        applied_hash::HashWindow,
+        applied_hash::{AppliedHash, HashWindow},
         cancellation::Cancellation,
-        session_batch::BatchOutcome,
+        session_batch::{BatchOutcome, SessionBatch},
+        sessions::{SessionCommand, SessionStep, SessionTable},
         snapshots::{Frozen, Reply, Sessions, is_no_space},
         state_lost::StateLost,
     },
     node_logic::RequestId,
-    session::{SessionBatch, SessionCommand, SessionStep, SessionTable},
-    state::AppliedHash,
     with_causes,
 };
 

@@ -12,8 +12,8 @@ use kontiki_raft::{
 
 use crate::{
     Compaction, LogReader, StartError, StateMachine,
+    machine::durable_log::DurableLog,
     node_logic::{ApplierParts, Node, NodeSettings, Sessions, Start, recover},
-    state::DurableLog,
 };
 
 /// Everything that a node has kept from its earlier runs.

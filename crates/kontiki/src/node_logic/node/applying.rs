@@ -11,7 +11,7 @@ use crate::node_logic::{
     apply::{early::EarlyApply, limit::ApplyLimit, replay::TracedReplay, stall::ApplyStall},
 };
 
-use crate::{Fault, StateMachine, state::DurableLog};
+use crate::{Fault, StateMachine, machine::durable_log::DurableLog};
 
 /// What the node knows about its state machine.
 #[derive(Debug)]

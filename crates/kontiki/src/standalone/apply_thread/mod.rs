@@ -26,11 +26,9 @@ use tokio::sync::mpsc::UnboundedSender;
 use crate::{
     StateMachine,
     clock::Clock,
-    health::NodeIdentity,
-    machine::{cancellation::Cancellation, snapshots::Frozen},
-    node_logic::{Applier, ApplyEvent, ApplyJob, SpaceSource},
+    machine::{cancellation::Cancellation, sessions::SessionCommand, snapshots::Frozen},
+    node_logic::{Applier, ApplyEvent, ApplyJob, SpaceSource, status::NodeIdentity},
     runtime::{driver::WorkerEvent, handle_parts::applying_for},
-    session::SessionCommand,
     standalone::log_thread::Space,
 };
 

@@ -9,8 +9,7 @@ use super::*;
 use crate::{
     Command, LogFailure, LogReader,
     clock::MonotonicClock,
-    health::NodeIdentity,
-    node_logic::{ApplierParts, Position},
+    node_logic::{ApplierParts, Position, status::NodeIdentity},
 };
 
 /// Records each applied command, and whether it ran on the apply thread.

@@ -12,8 +12,8 @@ use kontiki_raft::{Member, Membership, NodeId, StoreId};
 use crate::{
     Builder, StartError, StateMachine,
     backup::origin::Origin,
+    machine::sessions::SessionLimits,
     node_logic::lifecycle::{lineage::cluster_hash, seeds::Settings},
-    session::SessionLimits,
     transport::{
         Discovered, Transport,
         tcp::{ConfiguredTcp, Hints},

@@ -14,7 +14,6 @@ use tracing::{Instrument, Span};
 use crate::{
     Raft, StartError, StateMachine,
     clock::Clock,
-    health::NodeIdentity,
     metrics::NodeMetrics,
     node_logic::{
         NodeSettings, SessionPolicy,
@@ -22,6 +21,7 @@ use crate::{
             history::Summary,
             open::{OpenOptions, OpenedNode},
         },
+        status::NodeIdentity,
     },
     runtime::{
         driver::{Driver, DriverParts},

@@ -13,9 +13,8 @@ use tracing::Span;
 use crate::{
     StateMachine,
     clock::MonotonicClock,
-    health::NodeIdentity,
     metrics::log_sync_seconds,
-    node_logic::{Applier, ApplierParts},
+    node_logic::{Applier, ApplierParts, status::NodeIdentity},
     runtime::{
         driver::WorkerEvent,
         worker::{CancelOnDrop, WorkersBuilder},

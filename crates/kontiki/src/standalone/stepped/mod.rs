@@ -21,10 +21,11 @@ use kontiki_raft::{
 use crate::{
     Applied, Fault, ProposeError, Raft, StateMachine,
     clock::{BoxFuture, Clock},
-    health::NodeIdentity,
+    machine::applied_hash::AppliedHash,
     node_logic::{
         ApplierParts, Comparison, LogEvent, Reply, RequestId, SessionPolicy, Start,
         lifecycle::open::{OpenOptions, OpenedNode, StoredNode},
+        status::NodeIdentity,
     },
     runtime::{
         driver::{Driver, DriverParts, Resources, WorkerEvent},
@@ -32,7 +33,6 @@ use crate::{
         queue_budget::QueueBudget,
         request::Deadline,
     },
-    state::AppliedHash,
     transport::{Delivery, Notice},
 };
 

@@ -15,8 +15,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use super::ManualClock;
 use crate::{
     LogWriter, StateMachine,
-    health::NodeIdentity,
-    node_logic::{Applier, ApplyJob, Frozen, LogJob, LogNext, UpkeepNext},
+    node_logic::{Applier, ApplyJob, Frozen, LogJob, LogNext, UpkeepNext, status::NodeIdentity},
     runtime::driver::WorkerEvent,
     standalone::{
         apply_thread::{ApplyWorker, InlineLimit},

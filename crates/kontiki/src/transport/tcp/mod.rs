@@ -46,8 +46,8 @@ use crate::{
     clock::BoxFuture,
     codec::{encode_extension, encode_hashes},
     error::with_causes,
+    machine::applied_hash::AppliedHash,
     node_logic::lifecycle::dispute::Responses,
-    state::AppliedHash,
     storage::SnapshotTransfer,
     transport::{
         DiscoverError, Inbox, Lane, Links, Local, PeerBacklog, PeerTraffic, StoreCheck, Transport,

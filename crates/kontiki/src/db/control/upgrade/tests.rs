@@ -1,3 +1,5 @@
+//! Drives the upgrade of one member through its notes.
+
 use super::*;
 use crate::db::control::record::Control;
 

@@ -8,9 +8,8 @@ use tokio::sync::oneshot;
 
 use crate::{
     GroupError,
-    groups::Placement,
     multi::{
-        HostLane,
+        HostLane, Placement,
         net::{
             peers::Peers,
             survey::{Answer, Finding, Findings, Question},

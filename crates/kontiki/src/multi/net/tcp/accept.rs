@@ -8,6 +8,7 @@ use std::{
 };
 
 use bytes::BytesMut;
+use kontiki_log::shared::HostId;
 use tokio::{
     sync::{Mutex, Semaphore},
     task::{AbortHandle, JoinSet},
@@ -21,7 +22,6 @@ use super::{
 };
 use crate::{
     codec::frame::take_frame,
-    groups::HostId,
     multi::FrameSink,
     transport::tcp::{
         Arrival, Listener,

@@ -10,6 +10,7 @@ use std::{
 };
 
 use bytes::BytesMut;
+use kontiki_log::shared::HostId;
 use tokio::{
     io::AsyncWriteExt,
     sync::{mpsc, watch},
@@ -22,7 +23,6 @@ use super::{
 };
 use crate::{
     codec::frame::put_frame,
-    groups::HostId,
     multi::{FrameSink, HostLane},
     transport::tcp::{
         Endpoint,

@@ -2,11 +2,11 @@
 
 use std::{io, time::Duration};
 
+use kontiki_log::shared::HostId;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::NetworkSettings;
 use crate::{
-    groups::HostId,
     multi::HostLane,
     transport::tcp::{outdated::Outdated, stream::Stream},
 };

@@ -14,6 +14,7 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
+use kontiki_log::shared::HostId;
 use tokio::{
     sync::{Notify, mpsc, oneshot, watch},
     task::{JoinHandle, JoinSet},
@@ -25,7 +26,6 @@ use self::{
     open::OpenConnections,
 };
 use crate::{
-    groups::HostId,
     multi::{FrameSink, HostLane, Network},
     transport::tcp::{Connector, Listener, outdated::OutdatedPeers},
 };

@@ -5,7 +5,7 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
-use crate::groups::HostId;
+use kontiki_log::shared::HostId;
 
 #[derive(Debug, Default)]
 pub(super) struct OpenConnections(Mutex<BTreeMap<HostId, Arc<()>>>);

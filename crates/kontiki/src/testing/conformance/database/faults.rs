@@ -18,7 +18,7 @@ use crate::{
         Abort, Database, DatabaseError, Digest, Interrupt, Never, Persistent, Protocol,
         Transactional, TypedMachine as _, control::poll_upgrade, digest::Scope,
     },
-    state::TypedResponse,
+    typed::TypedResponse,
 };
 
 /// Each command adds 1 to the number of key 1. Migration 2 adds 100, and fails if the sum is odd.

@@ -17,7 +17,7 @@ use crate::{
     db::{
         Abort, Database, Never, Persistent, Protocol, RowChanges, Transactional, TypedMachine as _,
     },
-    state::TypedResponse,
+    typed::TypedResponse,
 };
 
 /// How the [database suite](super::database) stores numbers by key in a [`Database`].

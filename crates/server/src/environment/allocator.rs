@@ -1,4 +1,4 @@
-//! What the budget needs from the global allocator, which the program chooses.
+//! What the memory budget needs from the global allocator, which the program chooses.
 
 use std::sync::OnceLock;
 
