@@ -6,7 +6,7 @@
 //! - [`store`] handles a store with etcd's revisions, where transactions and ranges span keys. The
 //!   revisions in the responses determine the order, so only operations with an unknown outcome
 //!   require a search.
-//! - [`search`] handles any other model.
+//! - `search` handles any other model.
 //!
 //! An operation with an unknown outcome may take effect at any time after its invocation, or never.
 //! Omit operations that are known to have had no effect.

@@ -7,7 +7,7 @@
 //! A write whose response was lost has no known revision. It either fills an unclaimed revision or
 //! had no effect. The checker tries each possible candidate and backtracks.
 //!
-//! [`Store`] also works with the generic [`search`](super::search), which does not derive the order
+//! [`Store`] also works with the generic `search`, which does not derive the order
 //! from revisions. That search is slower and serves as a test oracle for this checker.
 
 use std::{
@@ -121,7 +121,7 @@ pub struct Exchange {
 type Keys = BTreeMap<String, (String, u64)>;
 
 /// A reference model of the store. It supplies the initial state for [`check`] and implements
-/// [`Model`] for the generic [`search`](super::search).
+/// [`Model`] for the generic `search`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Store {
     revision: u64,

@@ -218,7 +218,7 @@ fn the_response_of_a_byte_state_machine_may_grow() {
 }
 
 #[test]
-fn session_tables_that_differ_between_nodes_are_detected() {
-    let failure = fails(padded::<VARYING>(), "not deterministic");
-    assert!(failure.message.contains("client sessions: "), "{failure}");
+fn the_size_of_responses_does_not_make_session_tables_differ() {
+    let summary = padded::<VARYING>().seeds(0..3).run();
+    assert!(0 < summary.evictions, "{summary:?}");
 }
