@@ -112,13 +112,7 @@ fn founders_agree_on_ids_with_https_peer_urls() {
     };
     let ids = async |member: usize| {
         let client = client_of(&endpoint(member)).await;
-        // A member announces its ID together with its client URLs.
-        let is_announced = |member: &etcd_client::Member| !member.client_urls().is_empty();
-        let listed = until("every member has announced itself", async || {
-            let listed = client.clone().member_list().await.ok();
-            listed.filter(|listed| listed.members().iter().all(is_announced))
-        })
-        .await;
+        let listed = until("a list", async || client.clone().member_list().await.ok()).await;
         listed.members().iter().map(etcd_client::Member::id).collect::<Vec<_>>()
     };
     run(async {
@@ -129,6 +123,7 @@ fn founders_agree_on_ids_with_https_peer_urls() {
             assert_eq!(ids(0).await, [etcds], "the first start decides");
         }
         let _founders = [start(0, 2, true), start(1, 2, false)];
-        assert_eq!(ids(0).await, ids(1).await);
+        // They agree once their records are in the log.
+        until("equal IDs", async || (ids(0).await == ids(1).await).then_some(())).await;
     });
 }

@@ -70,15 +70,16 @@ fn the_users_of_206c5d1_do_not_count_as_keys_for_an_import() {
         servers.start(0);
         let endpoint = servers.endpoint(0);
         let as_root = |args: &[&str]| ask(&endpoint, &[args, &["--user=root:r"]].concat());
-        as_root(&["get", "absent"]);
+        let is_ready = async || as_root(&["get", "absent"]).is_empty().then_some(());
+        until("root can read", is_ready).await;
         let users = as_root(&["user", "list"]);
-        as_root(&["del", "--prefix", ""]);
+        assert_eq!(as_root(&["del", "--prefix", ""]), "4");
         let from = source.endpoint(0);
         let output = as_root(&["import", "--once", "--require-revisions", "--from", &from]);
         assert!(output.contains("All revisions were preserved"), "{output}");
         servers.kill(0);
         servers.start(0);
-        as_root(&["get", "absent"]);
+        until("root can read", is_ready).await;
         assert_eq!(as_root(&["user", "list"]), users);
     }));
 }
