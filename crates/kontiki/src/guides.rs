@@ -37,35 +37,3 @@ guides! {
     typed_applications: "typed-applications.md",
     upgrades: "upgrades.md",
 }
-
-// These guides were merged into others. Their modules remain, because the paths are public.
-
-/// Moved to [Backup and recovery](crate::guides::recovery).
-pub mod backups {}
-
-/// Moved to [Reads and writes](crate::guides::reads_and_writes#client-sessions).
-pub mod client_sessions {}
-
-/// Moved to [Applications on a database](crate::guides::databases).
-pub mod database_operations {}
-
-/// Moved to [Reads and writes](crate::guides::reads_and_writes#retries).
-pub mod errors_and_retries {}
-
-/// Moved to [Operating hosts](crate::guides::host_operations).
-pub mod group_recovery {}
-
-/// Moved to [Operating hosts](crate::guides::host_operations#recover-from-a-full-disk).
-pub mod host_disk_space {}
-
-/// Moved to [Membership and leadership](crate::guides::membership#leadership).
-pub mod leadership {}
-
-/// Moved to `docs/getting-started/installation.md` in the repository.
-pub mod platforms {}
-
-/// Moved to [State machines](crate::guides::state_machines#snapshots).
-pub mod snapshots {}
-
-/// Moved to [Membership and leadership](crate::guides::membership#witnesses).
-pub mod witnesses {}
