@@ -1,7 +1,7 @@
 //! Deterministic simulations of whole nodes on real SQLite files.
 //!
 //! Unlike `check_db`, they run the production handle, remote client and background task, on tokio's
-//! paused clock. `KONTIKI_SLOW_TESTS` selects 1,000 seeds, and `KONTIKI_SEED` a single one.
+//! paused clock. `KONTIKI_SLOW_TESTS` selects 1,000 seeds, and `KONTIKI_SEED` one, or a range such as `7..20`.
 
 pub(crate) mod differential;
 mod faults;
@@ -15,8 +15,10 @@ mod world;
 use std::{env, ops::Range};
 
 pub(crate) fn seeds(quick: u64) -> Range<u64> {
-    match env::var("KONTIKI_SEED").map(|seed| seed.parse().unwrap()) {
-        Ok(seed) => seed..seed + 1,
+    let number = |text: &str| text.parse::<u64>().unwrap();
+    match env::var("KONTIKI_SEED") {
+        Ok(seeds) if let Some((from, to)) = seeds.split_once("..") => number(from)..number(to),
+        Ok(seed) => number(&seed)..number(&seed) + 1,
         Err(_) if env::var_os("KONTIKI_SLOW_TESTS").is_some() => 0..1_000,
         Err(_) => 0..quick,
     }
