@@ -3,6 +3,7 @@
 //! ```text
 //! cargo bench -p kontiki-store                        all benchmarks, 1 million keys
 //! cargo bench -p kontiki-store -- --ranges            only ranges of cached values
+//! cargo bench -p kontiki-store -- --contention        only reads beside a busy writer
 //! cargo bench -p kontiki-store -- --open 10000000     startup time with ten million keys
 //! ```
 //!
@@ -49,6 +50,8 @@ fn main() {
     drop(std::fs::remove_dir_all(&dir));
     if args.iter().any(|arg| arg == "--ranges") {
         ranges(&dir);
+    } else if args.iter().any(|arg| arg == "--contention") {
+        contention(&dir);
     } else if let [flag, keys] = &args[..]
         && flag == "--open"
     {
@@ -178,6 +181,31 @@ fn ranges_of_1000(subject: &Subject, keys: u64) -> f64 {
         read += subject.range(&load::key(first), &load::key(first + 1000));
     }
     read as f64 / before.elapsed().as_secs_f64() / 1e6
+}
+
+/// Measures single reads while another thread writes at full speed.
+fn contention(dir: &Path) {
+    const KEYS: u64 = 100_000;
+    let subject = Subject::open(&dir.join("contention"), true);
+    let mut load = Load::new(KEYS, VALUE_BYTES);
+    let batches: Vec<_> = std::iter::from_fn(|| load.next(0)).collect();
+    batches.iter().for_each(|batch| subject.apply(batch));
+    let (mut table, mut latencies, mut reads) = (Table::default(), Latencies::default(), 0);
+    let before = Instant::now();
+    std::thread::scope(|scope| {
+        let writes = batches.iter().cycle().take(10 * batches.len());
+        let writer = scope.spawn(|| writes.for_each(|batch| subject.apply(batch)));
+        while !writer.is_finished() {
+            let key = load::key(load::scatter(reads % KEYS, KEYS));
+            latencies.time(|| assert!(subject.get(&key)));
+            reads += 1;
+        }
+    });
+    table.rate("puts", (10 * KEYS) as f64, before, "thousand puts/s", 1e3, None);
+    table.rate("reads", reads as f64, before, "thousand reads/s", 1e3, None);
+    latencies.report("one read", &mut table, None);
+    table.print();
+    subject.close();
 }
 
 /// Measures a snapshot while another thread writes at full speed.
