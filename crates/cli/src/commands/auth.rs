@@ -16,7 +16,7 @@ use crate::{
     },
     failure::Failure,
     key_range::prefix_end,
-    output::{Answer, OnePermission, quoted, visible},
+    output::{Answer, quoted, visible},
     program::Program,
 };
 
@@ -264,8 +264,8 @@ pub(super) async fn auth(
             let words = format!("Authentication Status: {enabled}\nAuthRevision: {revision}");
             let answer = Answer::new(status.header, words)
                 .with_message(&status)
-                .with("enabled", &enabled)
-                .with("authRevision", &revision)
+                .with("enabled", enabled)
+                .with("authRevision", revision)
                 .with_line("Enabled", enabled)
                 .with_line("AuthRevision", revision);
             client.output(stdout).answer(&answer)?;
@@ -430,7 +430,7 @@ fn listed(names: &[String], between: &str) -> String {
 /// Adds a list of names, as a named field in `json` and `fields`.
 fn named(answer: Answer, (json, field): (&'static str, &str), names: &[String]) -> Answer {
     let line: Vec<String> = names.iter().map(|name| quoted(name.as_bytes())).collect();
-    answer.with_line(field, line.join(" ")).with(json, &names)
+    answer.with_line(field, line.join(" ")).with(json, names)
 }
 
 /// Adds the permissions of a role.
@@ -441,7 +441,7 @@ fn allowed(mut answer: Answer, permissions: &[Permission]) -> Answer {
             .with_line("Key", quoted(&permission.key))
             .with_line("RangeEnd", quoted(&permission.range_end));
     }
-    answer.with("perm", &permissions.iter().map(OnePermission::from).collect::<Vec<_>>())
+    answer.with_permissions(permissions)
 }
 
 fn range(key: &[u8], end: &[u8]) -> String {

@@ -58,6 +58,7 @@ pub(super) async fn downgrade(
     let done = client.with_timeout(server.downgrade(request)).await?;
     // Matches etcdctl's output.
     let words = format!("Downgrade {name} success, cluster version {}", done.version);
-    let answer = Answer::new(done.header, words).with_message(&done).with("version", &done.version);
+    let answer =
+        Answer::new(done.header, words).with_message(&done).with("version", done.version.as_str());
     Ok(client.output(stdout).answer(&answer.with_line("Version", format!("{:?}", done.version)))?)
 }

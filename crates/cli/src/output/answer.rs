@@ -2,9 +2,12 @@
 
 use std::{fmt::Display, io};
 
-use kontiki_server::proto::etcdserverpb::{CompactionResponse, ResponseHeader};
+use kontiki_server::proto::{
+    authpb::Permission,
+    etcdserverpb::{CompactionResponse, ResponseHeader},
+};
 use prost::Message;
-use serde::Serialize;
+use serde_json::Value;
 
 use super::{Format, Output, fields, json};
 
@@ -13,8 +16,7 @@ use super::{Format, Output, fields, json};
 pub(crate) struct Answer {
     header: Option<ResponseHeader>,
     words: String,
-    /// The fields of `json`.
-    json: Vec<String>,
+    json: json::Object,
     /// The lines of `fields`.
     lines: String,
     /// The output of `protobuf`.
@@ -26,7 +28,8 @@ impl Answer {
     pub(crate) fn new(header: Option<ResponseHeader>, words: impl Into<String>) -> Self {
         // The header has the same field number in every response.
         let encoded = CompactionResponse { header }.encode_to_vec();
-        Self { header, words: words.into(), json: Vec::new(), lines: String::new(), encoded }
+        let json = json::headed("header", header);
+        Self { header, words: words.into(), json, lines: String::new(), encoded }
     }
 
     /// Sets the response, if it has other fields than the header.
@@ -35,12 +38,13 @@ impl Answer {
     }
 
     /// Adds a JSON field. As in Go's encoder, an empty value is omitted.
-    pub(crate) fn with(mut self, name: &str, value: &impl Serialize) -> Self {
-        let text = serde_json::to_string(value).unwrap_or_default();
-        if !["", "[]", "0", "false"].contains(&text.as_str()) {
-            self.json.push(format!("\"{name}\":{text}"));
-        }
-        self
+    pub(crate) fn with(self, name: &str, value: impl Into<Value>) -> Self {
+        Self { json: self.json.with(name, value), ..self }
+    }
+
+    /// Adds the permissions of a role as a JSON field.
+    pub(crate) fn with_permissions(self, permissions: &[Permission]) -> Self {
+        Self { json: self.json.list("perm", permissions, json::permission), ..self }
     }
 
     pub(crate) fn with_line(mut self, name: &str, value: impl Display) -> Self {
@@ -52,12 +56,12 @@ impl Answer {
 impl Output<'_> {
     /// As in etcdctl, `table` falls back to the simple format.
     pub(crate) fn answer(&mut self, answer: &Answer) -> io::Result<()> {
-        let Answer { header, words, json: values, lines, encoded } = answer;
+        let Answer { header, words, json, lines, encoded } = answer;
         match self.format {
             Format::Simple | Format::Table if words.is_empty() => Ok(()),
             Format::Simple | Format::Table => writeln!(self.stdout, "{words}"),
             Format::Protobuf => self.stdout.write_all(encoded),
-            Format::Json => json::headed(self.stdout, header.as_ref(), values),
+            Format::Json => self.json(json),
             Format::Fields => {
                 fields::header(self.stdout, header.as_ref())?;
                 self.stdout.write_all(lines.as_bytes())

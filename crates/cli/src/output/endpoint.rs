@@ -17,14 +17,6 @@ pub(crate) struct Health {
     pub(crate) error: String,
 }
 
-#[derive(Serialize)]
-struct Hash<'a> {
-    #[serde(rename = "Endpoint")]
-    endpoint: &'a str,
-    #[serde(rename = "HashKV")]
-    hash: json::HashKv,
-}
-
 impl Output<'_> {
     pub(crate) fn health(&mut self, rows: &[Health]) -> io::Result<()> {
         match self.format {
@@ -111,11 +103,7 @@ impl Output<'_> {
             Format::Simple => {
                 rows.iter().try_for_each(|row| writeln!(self.stdout, "{}", cells(row).join(", ")))
             }
-            Format::Json => {
-                let rows =
-                    rows.iter().map(|(endpoint, answer)| Hash { endpoint, hash: answer.into() });
-                json::line(self.stdout, &rows.collect::<Vec<_>>())
-            }
+            Format::Json => self.json(json::array(rows, json::hash)),
             Format::Table => {
                 let cells: Vec<_> = rows.iter().map(cells).collect();
                 table::draw(self.stdout, ["ENDPOINT", "HASH", "HASH REVISION"], &cells)

@@ -4,18 +4,14 @@ use std::io::{self, Write};
 
 use kontiki_server::proto::{
     etcdserverpb::{
-        AlarmResponse, DeleteRangeResponse, LeaseGrantResponse, LeaseKeepAliveResponse,
-        LeaseLeasesResponse, LeaseTimeToLiveResponse, MemberListResponse, PutResponse,
-        RangeResponse, ResponseHeader, StatusResponse, TxnResponse, WatchResponse,
-        response_op::Response,
+        AlarmResponse, DeleteRangeResponse, LeaseLeasesResponse, LeaseTimeToLiveResponse,
+        MemberListResponse, PutResponse, RangeResponse, ResponseHeader, StatusResponse,
+        WatchResponse,
     },
     mvccpb::KeyValue,
 };
 
-use super::{
-    event_name, responses,
-    text::{self, quoted},
-};
+use super::{event_name, text::quoted};
 
 pub(super) fn put(out: &mut dyn Write, answer: &PutResponse) -> io::Result<()> {
     header(out, answer.header.as_ref())?;
@@ -45,27 +41,21 @@ pub(super) fn watch(out: &mut dyn Write, answer: &WatchResponse) -> io::Result<(
     Ok(())
 }
 
-pub(super) fn lease_granted(out: &mut dyn Write, answer: &LeaseGrantResponse) -> io::Result<()> {
-    header(out, answer.header.as_ref())?;
-    writeln!(out, "\"ID\" : {}", answer.id)?;
-    writeln!(out, "\"TTL\" : {}", answer.ttl)
-}
-
-pub(super) fn lease_renewed(
+pub(super) fn lease(
     out: &mut dyn Write,
-    answer: &LeaseKeepAliveResponse,
+    of: Option<&ResponseHeader>,
+    id: i64,
+    ttl: i64,
 ) -> io::Result<()> {
-    header(out, answer.header.as_ref())?;
-    writeln!(out, "\"ID\" : {}\n\"TTL\" : {}", answer.id, answer.ttl)
+    header(out, of)?;
+    writeln!(out, "\"ID\" : {id}\n\"TTL\" : {ttl}")
 }
 
 pub(super) fn lease_time_to_live(
     out: &mut dyn Write,
     answer: &LeaseTimeToLiveResponse,
 ) -> io::Result<()> {
-    header(out, answer.header.as_ref())?;
-    writeln!(out, "\"ID\" : {}", answer.id)?;
-    writeln!(out, "\"TTL\" : {}", answer.ttl)?;
+    lease(out, answer.header.as_ref(), answer.id, answer.ttl)?;
     writeln!(out, "\"GrantedTTL\" : {}", answer.granted_ttl)?;
     answer.keys.iter().try_for_each(|key| writeln!(out, "\"Key\" : {}", quoted(key)))
 }
@@ -73,20 +63,6 @@ pub(super) fn lease_time_to_live(
 pub(super) fn leases(out: &mut dyn Write, answer: &LeaseLeasesResponse) -> io::Result<()> {
     header(out, answer.header.as_ref())?;
     answer.leases.iter().try_for_each(|lease| writeln!(out, "\"ID\" : {}", lease.id))
-}
-
-pub(super) fn txn(out: &mut dyn Write, answer: &TxnResponse) -> io::Result<()> {
-    header(out, answer.header.as_ref())?;
-    writeln!(out, "\"Succeeded\" : {}", answer.succeeded)?;
-    for response in responses(answer) {
-        match response {
-            Response::ResponsePut(answer) => put(out, answer)?,
-            Response::ResponseRange(answer) => get(out, answer)?,
-            Response::ResponseDeleteRange(answer) => del(out, answer)?,
-            Response::ResponseTxn(answer) => txn(out, answer)?,
-        }
-    }
-    Ok(())
 }
 
 pub(super) fn status(out: &mut dyn Write, rows: &[(String, StatusResponse)]) -> io::Result<()> {
@@ -132,7 +108,7 @@ pub(super) fn alarms(out: &mut dyn Write, answer: &AlarmResponse) -> io::Result<
     header(out, answer.header.as_ref())?;
     for alarm in &answer.alarms {
         writeln!(out, "\"MemberID\" : {}", alarm.member_id)?;
-        writeln!(out, "\"AlarmType\" : {}\n", quoted(text::alarm_name(alarm.alarm()).as_bytes()))?;
+        writeln!(out, "\"AlarmType\" : {}\n", quoted(alarm.alarm().as_str_name().as_bytes()))?;
     }
     Ok(())
 }

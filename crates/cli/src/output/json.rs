@@ -1,23 +1,27 @@
 //! `-w json`: etcd's protobuf messages, encoded as in Go. Field names and order are the same, zero
 //! values are omitted, and bytes are in base64.
 
-use std::io::{self, Write};
+use std::{
+    fmt::{self, Display, Write as _},
+    io::{self, Write},
+};
 
-use crate::program::Program;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use kontiki_server::proto::{
     authpb::Permission,
     etcdserverpb::{
-        AlarmMember, AlarmResponse, DeleteRangeResponse, HashKvResponse, LeaseGrantResponse,
+        AlarmResponse, DeleteRangeResponse, HashKvResponse, LeaseGrantResponse,
         LeaseKeepAliveResponse, LeaseLeasesResponse, LeaseTimeToLiveResponse, Member,
         MemberListResponse, PutResponse, RangeResponse, ResponseHeader, StatusResponse,
         TxnResponse, WatchResponse, response_op::Response,
     },
-    mvccpb::KeyValue,
+    mvccpb::{Event, KeyValue},
 };
 use serde::Serialize;
+use serde_json::Value;
 
 use super::responses;
+use crate::program::Program;
 
 /// Writes `value` and a newline.
 pub(super) fn line(out: &mut dyn Write, value: &impl Serialize) -> io::Result<()> {
@@ -25,485 +29,261 @@ pub(super) fn line(out: &mut dyn Write, value: &impl Serialize) -> io::Result<()
     writeln!(out)
 }
 
-fn is_zero<T: Default + PartialEq>(value: &T) -> bool {
-    *value == T::default()
-}
+/// The encoded fields of a JSON object. Unlike those of a [`Value`], they keep their order.
+#[derive(Debug, Default)]
+pub(super) struct Object(String);
 
-#[derive(Serialize)]
-struct Header<I: Default + PartialEq = u64> {
-    #[serde(skip_serializing_if = "is_zero")]
-    cluster_id: I,
-    #[serde(skip_serializing_if = "is_zero")]
-    member_id: I,
-    #[serde(skip_serializing_if = "is_zero")]
-    revision: i64,
-    #[serde(skip_serializing_if = "is_zero")]
-    raft_term: u64,
-}
-
-impl Header {
-    fn of(header: Option<&ResponseHeader>) -> Option<Self> {
-        header.map(|header| Self {
-            cluster_id: header.cluster_id,
-            member_id: header.member_id,
-            revision: header.revision,
-            raft_term: header.raft_term,
-        })
+impl Object {
+    /// Adds a field whose value displays as JSON, even if it is empty.
+    fn always(mut self, name: &str, json: impl Display) -> Self {
+        let comma = if self.0.is_empty() { "" } else { "," };
+        write!(self.0, "{comma}\"{name}\":{json}").expect("writing to a String cannot fail");
+        self
     }
-}
 
-/// Writes a header, followed by fields that are already encoded as JSON.
-pub(super) fn headed(
-    out: &mut dyn Write,
-    header: Option<&ResponseHeader>,
-    fields: &[String],
-) -> io::Result<()> {
-    write!(out, "{{\"header\":")?;
-    serde_json::to_writer(&mut *out, &Header::of(header))?;
-    fields.iter().try_for_each(|field| write!(out, ",{field}"))?;
-    writeln!(out, "}}")
-}
+    /// Adds a field, unless it has the zero value of its type. This is Go's `omitempty`.
+    pub(super) fn with(self, name: &str, value: impl Into<Value>) -> Self {
+        let value = value.into();
+        let is_zero = value == 0 || value == false || value == "" || value == Value::Array(vec![]);
+        if is_zero { self } else { self.always(name, value) }
+    }
 
-#[derive(Serialize)]
-struct Pair {
-    #[serde(skip_serializing_if = "String::is_empty")]
-    key: String,
-    #[serde(skip_serializing_if = "is_zero")]
-    create_revision: i64,
-    #[serde(skip_serializing_if = "is_zero")]
-    mod_revision: i64,
-    #[serde(skip_serializing_if = "is_zero")]
-    version: i64,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    value: String,
-    #[serde(skip_serializing_if = "is_zero")]
-    lease: i64,
-}
+    fn bytes(self, name: &str, bytes: &[u8]) -> Self {
+        self.with(name, STANDARD.encode(bytes))
+    }
 
-impl From<&KeyValue> for Pair {
-    fn from(pair: &KeyValue) -> Self {
-        Self {
-            key: STANDARD.encode(&pair.key),
-            create_revision: pair.create_revision,
-            mod_revision: pair.mod_revision,
-            version: pair.version,
-            value: STANDARD.encode(&pair.value),
-            lease: pair.lease,
+    /// Adds a message that is present, even if it has no fields.
+    fn message(self, name: &str, message: Option<Self>) -> Self {
+        match message {
+            Some(message) => self.always(name, message),
+            None => self,
         }
     }
-}
 
-#[derive(Serialize)]
-pub(super) struct Put {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    header: Option<Header>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    prev_kv: Option<Pair>,
-}
-
-impl From<&PutResponse> for Put {
-    fn from(answer: &PutResponse) -> Self {
-        Self {
-            header: Header::of(answer.header.as_ref()),
-            prev_kv: answer.prev_kv.as_ref().map(Pair::from),
-        }
+    /// Adds a list of messages, unless it is empty.
+    pub(super) fn list<T>(self, name: &str, items: &[T], encode: impl Fn(&T) -> Self) -> Self {
+        if items.is_empty() { self } else { self.always(name, array(items, encode)) }
     }
 }
 
-#[derive(Serialize)]
-pub(super) struct Range {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    header: Option<Header>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    kvs: Vec<Pair>,
-    #[serde(skip_serializing_if = "is_zero")]
-    more: bool,
-    #[serde(skip_serializing_if = "is_zero")]
-    count: i64,
-}
-
-impl From<&RangeResponse> for Range {
-    fn from(answer: &RangeResponse) -> Self {
-        Self {
-            header: Header::of(answer.header.as_ref()),
-            kvs: answer.kvs.iter().map(Pair::from).collect(),
-            more: answer.more,
-            count: answer.count,
-        }
+impl Display for Object {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{{{}}}", self.0)
     }
 }
 
-#[derive(Serialize)]
-pub(super) struct Delete {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    header: Option<Header>,
-    #[serde(skip_serializing_if = "is_zero")]
-    deleted: i64,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    prev_kvs: Vec<Pair>,
+/// A JSON array that encodes each item when it is written.
+pub(super) fn array<T>(items: &[T], encode: impl Fn(&T) -> Object) -> impl Display {
+    fmt::from_fn(move |f| {
+        f.write_str("[")?;
+        for (index, item) in items.iter().enumerate() {
+            let comma = if index == 0 { "" } else { "," };
+            write!(f, "{comma}{}", encode(item))?;
+        }
+        f.write_str("]")
+    })
 }
 
-impl From<&DeleteRangeResponse> for Delete {
-    fn from(answer: &DeleteRangeResponse) -> Self {
-        Self {
-            header: Header::of(answer.header.as_ref()),
-            deleted: answer.deleted,
-            prev_kvs: answer.prev_kvs.iter().map(Pair::from).collect(),
-        }
-    }
+/// `id` encodes the IDs of the cluster and the member.
+fn header(header: ResponseHeader, id: impl Fn(u64) -> Value) -> Object {
+    Object::default()
+        .with("cluster_id", id(header.cluster_id))
+        .with("member_id", id(header.member_id))
+        .with("revision", header.revision)
+        .with("raft_term", header.raft_term)
+}
+
+/// Starts a response with its header, if it has one.
+fn response(of: Option<ResponseHeader>) -> Object {
+    Object::default().message("header", of.map(|of| header(of, Value::from)))
+}
+
+/// Starts a response with a header that is `null` if it is missing.
+pub(super) fn headed(name: &str, of: Option<ResponseHeader>) -> Object {
+    let json = of.map_or_else(|| "null".to_owned(), |of| header(of, Value::from).to_string());
+    Object::default().always(name, json)
+}
+
+/// Starts a lease response. The Go client embeds the fields of its header.
+fn embedding(of: Option<ResponseHeader>) -> Object {
+    header(of.unwrap_or_default(), Value::from)
+}
+
+fn pair(pair: &KeyValue) -> Object {
+    Object::default()
+        .bytes("key", &pair.key)
+        .with("create_revision", pair.create_revision)
+        .with("mod_revision", pair.mod_revision)
+        .with("version", pair.version)
+        .bytes("value", &pair.value)
+        .with("lease", pair.lease)
+}
+
+pub(super) fn put(answer: &PutResponse) -> Object {
+    response(answer.header).message("prev_kv", answer.prev_kv.as_ref().map(pair))
+}
+
+pub(super) fn get(answer: &RangeResponse) -> Object {
+    response(answer.header)
+        .list("kvs", &answer.kvs, pair)
+        .with("more", answer.more)
+        .with("count", answer.count)
+}
+
+pub(super) fn del(answer: &DeleteRangeResponse) -> Object {
+    response(answer.header).with("deleted", answer.deleted).list("prev_kvs", &answer.prev_kvs, pair)
+}
+
+pub(super) fn txn(answer: &TxnResponse) -> Object {
+    let responses: Vec<_> = responses(answer).collect();
+    response(answer.header).with("succeeded", answer.succeeded).list(
+        "responses",
+        &responses,
+        |op| {
+            let (name, response) = match op {
+                Response::ResponsePut(answer) => ("response_put", put(answer)),
+                Response::ResponseRange(answer) => ("response_range", get(answer)),
+                Response::ResponseDeleteRange(answer) => ("response_delete_range", del(answer)),
+                Response::ResponseTxn(answer) => ("response_txn", txn(answer)),
+            };
+            // Go's encoder includes the wrapper type of a protobuf `oneof`.
+            Object::default().always("Response", Object::default().always(name, response))
+        },
+    )
 }
 
 /// Mirrors a struct of the Go client, which does not omit empty fields.
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub(super) struct Watch {
-    header: Option<Header>,
-    events: Vec<Event>,
-    compact_revision: i64,
-    canceled: bool,
-    created: bool,
+pub(super) fn watch(answer: &WatchResponse) -> Object {
+    let event = |event: &Event| {
+        Object::default()
+            .with("type", event.r#type)
+            .message("kv", event.kv.as_ref().map(pair))
+            .message("prev_kv", event.prev_kv.as_ref().map(pair))
+    };
+    headed("Header", answer.header)
+        .always("Events", array(&answer.events, event))
+        .always("CompactRevision", answer.compact_revision)
+        .always("Canceled", answer.canceled)
+        .always("Created", answer.created)
 }
 
-#[derive(Serialize)]
-struct Event {
-    #[serde(rename = "type", skip_serializing_if = "is_zero")]
-    kind: i32,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    kv: Option<Pair>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    prev_kv: Option<Pair>,
+pub(super) fn lease_granted(answer: &LeaseGrantResponse) -> Object {
+    embedding(answer.header)
+        .always("ID", answer.id)
+        .always("TTL", answer.ttl)
+        .always("Error", Value::from(answer.error.as_str()))
 }
 
-impl From<&WatchResponse> for Watch {
-    fn from(answer: &WatchResponse) -> Self {
-        let events = answer.events.iter().map(|event| Event {
-            kind: event.r#type,
-            kv: event.kv.as_ref().map(Pair::from),
-            prev_kv: event.prev_kv.as_ref().map(Pair::from),
-        });
-        Self {
-            header: Header::of(answer.header.as_ref()),
-            events: events.collect(),
-            compact_revision: answer.compact_revision,
-            canceled: answer.canceled,
-            created: answer.created,
-        }
-    }
+pub(super) fn lease_renewed(answer: &LeaseKeepAliveResponse) -> Object {
+    embedding(answer.header).always("ID", answer.id).always("TTL", answer.ttl)
 }
 
-#[derive(Serialize)]
-pub(super) struct Granted {
-    #[serde(flatten)]
-    header: Option<Header>,
-    #[serde(rename = "ID")]
-    id: i64,
-    #[serde(rename = "TTL")]
-    ttl: i64,
-    #[serde(rename = "Error")]
-    error: String,
+pub(super) fn lease_time_to_live(answer: &LeaseTimeToLiveResponse) -> Object {
+    let keys = answer.keys.iter().map(|key| STANDARD.encode(key));
+    embedding(answer.header)
+        .always("id", answer.id)
+        .always("ttl", answer.ttl)
+        .always("granted-ttl", answer.granted_ttl)
+        .always("keys", if answer.keys.is_empty() { Value::Null } else { keys.collect() })
 }
 
-impl From<&LeaseGrantResponse> for Granted {
-    fn from(answer: &LeaseGrantResponse) -> Self {
-        let header = Header::of(answer.header.as_ref());
-        Self { header, id: answer.id, ttl: answer.ttl, error: answer.error.clone() }
-    }
+pub(super) fn leases(answer: &LeaseLeasesResponse) -> Object {
+    let leases = array(&answer.leases, |lease| Object::default().always("id", lease.id));
+    embedding(answer.header).always("leases", leases)
 }
 
-#[derive(Serialize)]
-pub(super) struct Renewed {
-    #[serde(flatten)]
-    header: Option<Header>,
-    #[serde(rename = "ID")]
-    id: i64,
-    #[serde(rename = "TTL")]
-    ttl: i64,
+pub(super) fn status((endpoint, status): &(String, StatusResponse)) -> Object {
+    let downgrade = status.downgrade_info.as_ref().map(|info| {
+        Object::default()
+            .with("enabled", info.enabled)
+            .with("targetVersion", info.target_version.as_str())
+    });
+    let status = response(status.header)
+        .with("version", status.version.as_str())
+        .with("dbSize", status.db_size)
+        .with("leader", status.leader)
+        .with("raftIndex", status.raft_index)
+        .with("raftTerm", status.raft_term)
+        .with("raftAppliedIndex", status.raft_applied_index)
+        .with("errors", status.errors.as_slice())
+        .with("dbSizeInUse", status.db_size_in_use)
+        .with("isLearner", status.is_learner)
+        .with("storageVersion", status.storage_version.as_str())
+        .with("dbSizeQuota", status.db_size_quota)
+        .message("downgradeInfo", downgrade);
+    Object::default().always("Endpoint", Value::from(endpoint.as_str())).always("Status", status)
 }
 
-impl From<&LeaseKeepAliveResponse> for Renewed {
-    fn from(answer: &LeaseKeepAliveResponse) -> Self {
-        Self { header: Header::of(answer.header.as_ref()), id: answer.id, ttl: answer.ttl }
-    }
+pub(super) fn hash((endpoint, answer): &(String, HashKvResponse)) -> Object {
+    let hash = response(answer.header)
+        .with("hash", answer.hash)
+        .with("compact_revision", answer.compact_revision)
+        .with("hash_revision", answer.hash_revision);
+    Object::default().always("Endpoint", Value::from(endpoint.as_str())).always("HashKV", hash)
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "kebab-case")]
-pub(super) struct TimeToLive {
-    #[serde(flatten)]
-    header: Option<Header>,
-    id: i64,
-    ttl: i64,
-    granted_ttl: i64,
-    keys: Option<Vec<String>>,
+pub(super) fn permission(permission: &Permission) -> Object {
+    Object::default()
+        .with("permType", permission.perm_type)
+        .bytes("key", &permission.key)
+        .bytes("range_end", &permission.range_end)
 }
 
-impl From<&LeaseTimeToLiveResponse> for TimeToLive {
-    fn from(answer: &LeaseTimeToLiveResponse) -> Self {
-        let LeaseTimeToLiveResponse { id, ttl, granted_ttl, keys, .. } = answer;
-        let keys = keys.iter().map(|key| STANDARD.encode(key)).collect::<Vec<_>>();
-        let keys = Some(keys).filter(|keys| !keys.is_empty());
-        let header = Header::of(answer.header.as_ref());
-        Self { header, id: *id, ttl: *ttl, granted_ttl: *granted_ttl, keys }
-    }
+/// `etcdctl --hex` prints the IDs of the cluster and its members as strings.
+pub(super) fn members(list: &MemberListResponse, added: Option<&Member>, hex: bool) -> Object {
+    let hex = hex && Program::current() == Program::Etcdctl;
+    let id = |id: u64| if hex { Value::from(format!("{id:x}")) } else { Value::from(id) };
+    let member = |member: &Member| {
+        Object::default()
+            .with("ID", id(member.id))
+            .with("name", member.name.as_str())
+            .with("peerURLs", member.peer_ur_ls.as_slice())
+            .with("clientURLs", member.client_ur_ls.as_slice())
+            .with("isLearner", member.is_learner)
+    };
+    Object::default()
+        .message("header", list.header.map(|of| header(of, id)))
+        .message("member", added.map(member))
+        .list("members", &list.members, member)
 }
 
-#[derive(Serialize)]
-pub(super) struct Leases {
-    #[serde(flatten)]
-    header: Option<Header>,
-    leases: Vec<LeaseId>,
+pub(super) fn alarms(answer: &AlarmResponse) -> Object {
+    response(answer.header).list("alarms", &answer.alarms, |alarm| {
+        Object::default().with("memberID", alarm.member_id).with("alarm", alarm.alarm)
+    })
 }
 
-#[derive(Serialize)]
-struct LeaseId {
-    id: i64,
-}
+#[cfg(test)]
+mod tests {
+    use kontiki_server::proto::etcdserverpb::ResponseOp;
 
-impl From<&LeaseLeasesResponse> for Leases {
-    fn from(answer: &LeaseLeasesResponse) -> Self {
-        let leases = answer.leases.iter().map(|lease| LeaseId { id: lease.id }).collect();
-        Self { header: Header::of(answer.header.as_ref()), leases }
-    }
-}
+    use super::*;
 
-#[derive(Serialize)]
-pub(super) struct Txn {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    header: Option<Header>,
-    #[serde(skip_serializing_if = "is_zero")]
-    succeeded: bool,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    responses: Vec<TxnResponseOp>,
-}
-
-/// Go's encoder includes the wrapper type of a protobuf `oneof`.
-#[derive(Serialize)]
-struct TxnResponseOp {
-    #[serde(rename = "Response")]
-    response: OneResponse,
-}
-
-#[derive(Serialize)]
-enum OneResponse {
-    #[serde(rename = "response_range")]
-    Range(Range),
-    #[serde(rename = "response_put")]
-    Put(Put),
-    #[serde(rename = "response_delete_range")]
-    Delete(Delete),
-    #[serde(rename = "response_txn")]
-    Txn(Txn),
-}
-
-impl From<&TxnResponse> for Txn {
-    fn from(answer: &TxnResponse) -> Self {
-        let responses = responses(answer).map(|response| TxnResponseOp {
-            response: match response {
-                Response::ResponsePut(answer) => OneResponse::Put(answer.into()),
-                Response::ResponseRange(answer) => OneResponse::Range(answer.into()),
-                Response::ResponseDeleteRange(answer) => OneResponse::Delete(answer.into()),
-                Response::ResponseTxn(answer) => OneResponse::Txn(answer.into()),
-            },
-        });
-        Self {
-            header: Header::of(answer.header.as_ref()),
-            succeeded: answer.succeeded,
-            responses: responses.collect(),
-        }
-    }
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub(super) struct Status<'a> {
-    endpoint: &'a str,
-    status: StatusBody<'a>,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct StatusBody<'a> {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    header: Option<Header>,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    version: &'a str,
-    #[serde(skip_serializing_if = "is_zero")]
-    db_size: i64,
-    #[serde(skip_serializing_if = "is_zero")]
-    leader: u64,
-    #[serde(skip_serializing_if = "is_zero")]
-    raft_index: u64,
-    #[serde(skip_serializing_if = "is_zero")]
-    raft_term: u64,
-    #[serde(skip_serializing_if = "is_zero")]
-    raft_applied_index: u64,
-    #[serde(skip_serializing_if = "<[String]>::is_empty")]
-    errors: &'a [String],
-    #[serde(skip_serializing_if = "is_zero")]
-    db_size_in_use: i64,
-    #[serde(skip_serializing_if = "is_zero")]
-    is_learner: bool,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    storage_version: &'a str,
-    #[serde(skip_serializing_if = "is_zero")]
-    db_size_quota: i64,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    downgrade_info: Option<Downgrade<'a>>,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct Downgrade<'a> {
-    #[serde(skip_serializing_if = "is_zero")]
-    enabled: bool,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    target_version: &'a str,
-}
-
-impl<'a> From<&'a (String, StatusResponse)> for Status<'a> {
-    fn from((endpoint, status): &'a (String, StatusResponse)) -> Self {
-        Self {
-            endpoint,
-            status: StatusBody {
-                header: Header::of(status.header.as_ref()),
-                version: &status.version,
-                db_size: status.db_size,
-                leader: status.leader,
-                raft_index: status.raft_index,
-                raft_term: status.raft_term,
-                raft_applied_index: status.raft_applied_index,
-                errors: &status.errors,
-                db_size_in_use: status.db_size_in_use,
-                is_learner: status.is_learner,
-                storage_version: &status.storage_version,
-                db_size_quota: status.db_size_quota,
-                downgrade_info: status.downgrade_info.as_ref().map(|info| Downgrade {
-                    enabled: info.enabled,
-                    target_version: &info.target_version,
-                }),
-            },
-        }
-    }
-}
-
-#[derive(Serialize)]
-pub(super) struct HashKv {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    header: Option<Header>,
-    #[serde(skip_serializing_if = "is_zero")]
-    hash: u32,
-    #[serde(skip_serializing_if = "is_zero")]
-    compact_revision: i64,
-    #[serde(skip_serializing_if = "is_zero")]
-    hash_revision: i64,
-}
-
-impl From<&HashKvResponse> for HashKv {
-    fn from(answer: &HashKvResponse) -> Self {
-        let HashKvResponse { hash, compact_revision, hash_revision, .. } = *answer;
-        Self { header: Header::of(answer.header.as_ref()), hash, compact_revision, hash_revision }
-    }
-}
-
-#[derive(Serialize)]
-pub(crate) struct OnePermission {
-    #[serde(rename = "permType", skip_serializing_if = "is_zero")]
-    kind: i32,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    key: String,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    range_end: String,
-}
-
-impl From<&Permission> for OnePermission {
-    fn from(permission: &Permission) -> Self {
-        Self {
-            kind: permission.perm_type,
-            key: STANDARD.encode(&permission.key),
-            range_end: STANDARD.encode(&permission.range_end),
-        }
-    }
-}
-
-#[derive(Serialize)]
-pub(super) struct Members<'a> {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    header: Option<Header<Id>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    member: Option<OneMember<'a>>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    members: Vec<OneMember<'a>>,
-}
-
-/// A cluster or member ID, which `etcdctl --hex` prints as a string.
-#[derive(PartialEq, Serialize)]
-#[serde(untagged)]
-enum Id {
-    Decimal(u64),
-    Hex(String),
-}
-
-impl Default for Id {
-    fn default() -> Self {
-        Self::Decimal(0)
-    }
-}
-
-#[derive(Serialize)]
-struct OneMember<'a> {
-    #[serde(rename = "ID", skip_serializing_if = "is_zero")]
-    id: Id,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    name: &'a str,
-    #[serde(rename = "peerURLs", skip_serializing_if = "<[String]>::is_empty")]
-    peer_urls: &'a [String],
-    #[serde(rename = "clientURLs", skip_serializing_if = "<[String]>::is_empty")]
-    client_urls: &'a [String],
-    #[serde(rename = "isLearner", skip_serializing_if = "is_zero")]
-    is_learner: bool,
-}
-
-impl<'a> Members<'a> {
-    pub(super) fn new(list: &'a MemberListResponse, added: Option<&'a Member>, hex: bool) -> Self {
-        let hex = hex && Program::current() == Program::Etcdctl;
-        let id = |id: u64| if hex { Id::Hex(format!("{id:x}")) } else { Id::Decimal(id) };
-        let one = |member: &'a Member| OneMember {
-            id: id(member.id),
-            name: &member.name,
-            peer_urls: &member.peer_ur_ls,
-            client_urls: &member.client_ur_ls,
-            is_learner: member.is_learner,
+    #[test]
+    fn zero_values_are_omitted_but_empty_messages_are_not() {
+        let first = KeyValue { key: "a".into(), version: 1, ..KeyValue::default() };
+        let kvs = vec![first, KeyValue::default()];
+        let range = RangeResponse { header: None, kvs, more: false, count: 2 };
+        let answer = TxnResponse {
+            header: Some(ResponseHeader::default()),
+            succeeded: true,
+            responses: vec![ResponseOp { response: Some(Response::ResponseRange(range)) }],
         };
-        let header = list.header.map(|header| Header {
-            cluster_id: id(header.cluster_id),
-            member_id: id(header.member_id),
-            revision: header.revision,
-            raft_term: header.raft_term,
-        });
-        Self { header, member: added.map(one), members: list.members.iter().map(one).collect() }
+        assert_eq!(
+            txn(&answer).to_string(),
+            r#"{"header":{},"succeeded":true,"responses":[{"Response":{"response_range":{"kvs":[{"key":"YQ==","version":1},{}],"count":2}}}]}"#
+        );
     }
-}
 
-#[derive(Serialize)]
-pub(super) struct Alarms {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    header: Option<Header>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    alarms: Vec<OneAlarm>,
-}
-
-#[derive(Serialize)]
-struct OneAlarm {
-    #[serde(rename = "memberID", skip_serializing_if = "is_zero")]
-    member_id: u64,
-    #[serde(skip_serializing_if = "is_zero")]
-    alarm: i32,
-}
-
-impl From<&AlarmResponse> for Alarms {
-    fn from(answer: &AlarmResponse) -> Self {
-        let one = |alarm: &AlarmMember| OneAlarm { member_id: alarm.member_id, alarm: alarm.alarm };
-        let alarms = answer.alarms.iter().map(one).collect();
-        Self { header: Header::of(answer.header.as_ref()), alarms }
+    #[test]
+    fn the_structs_of_the_go_client_keep_their_zero_values() {
+        assert_eq!(
+            watch(&WatchResponse::default()).to_string(),
+            r#"{"Header":null,"Events":[],"CompactRevision":0,"Canceled":false,"Created":false}"#
+        );
+        assert_eq!(
+            lease_time_to_live(&LeaseTimeToLiveResponse::default()).to_string(),
+            r#"{"id":0,"ttl":0,"granted-ttl":0,"keys":null}"#
+        );
     }
 }

@@ -11,7 +11,7 @@ mod status_error;
 mod table;
 mod text;
 
-use std::io;
+use std::{fmt::Display, io};
 
 use clap::ValueEnum;
 use kontiki_server::proto::{
@@ -29,7 +29,6 @@ use prost::Message;
 
 pub(crate) use answer::Answer;
 pub(crate) use endpoint::Health;
-pub(crate) use json::OnePermission;
 pub(crate) use overview::{Observed, Overview};
 pub(crate) use status_error::StatusError;
 pub(crate) use text::{member_name, quoted, size, visible};
@@ -87,10 +86,14 @@ impl Output<'_> {
         self.stdout.flush()
     }
 
+    fn json(&mut self, json: impl Display) -> io::Result<()> {
+        writeln!(self.stdout, "{json}")
+    }
+
     pub(crate) fn put(&mut self, answer: &PutResponse) -> io::Result<()> {
         match self.format {
             Format::Simple => simple::put(self.stdout, answer, self.hex),
-            Format::Json => json::line(self.stdout, &json::Put::from(answer)),
+            Format::Json => self.json(json::put(answer)),
             Format::Table => table::put(self.stdout, answer),
             Format::Fields => fields::put(self.stdout, answer),
             Format::Protobuf => self.protobuf(answer),
@@ -100,7 +103,7 @@ impl Output<'_> {
     pub(crate) fn get(&mut self, answer: &RangeResponse) -> io::Result<()> {
         match self.format {
             Format::Simple => simple::get(self.stdout, answer, self.hex),
-            Format::Json => json::line(self.stdout, &json::Range::from(answer)),
+            Format::Json => self.json(json::get(answer)),
             Format::Table => table::get(self.stdout, answer),
             Format::Fields => fields::get(self.stdout, answer),
             Format::Protobuf => self.protobuf(answer),
@@ -128,7 +131,7 @@ impl Output<'_> {
     pub(crate) fn del(&mut self, answer: &DeleteRangeResponse) -> io::Result<()> {
         match self.format {
             Format::Simple => simple::del(self.stdout, answer, self.hex),
-            Format::Json => json::line(self.stdout, &json::Delete::from(answer)),
+            Format::Json => self.json(json::del(answer)),
             Format::Table => table::del(self.stdout, answer),
             Format::Fields => fields::del(self.stdout, answer),
             Format::Protobuf => self.protobuf(answer),
@@ -137,19 +140,35 @@ impl Output<'_> {
 
     pub(crate) fn txn(&mut self, answer: &TxnResponse) -> io::Result<()> {
         match self.format {
-            Format::Simple => simple::txn(self.stdout, answer, self.hex),
-            Format::Json => json::line(self.stdout, &json::Txn::from(answer)),
-            Format::Table => table::txn(self.stdout, answer),
-            Format::Fields => fields::txn(self.stdout, answer),
-            Format::Protobuf => self.protobuf(answer),
+            Format::Simple | Format::Table => {
+                writeln!(self.stdout, "{}", if answer.succeeded { "SUCCESS" } else { "FAILURE" })?;
+            }
+            Format::Fields => {
+                fields::header(self.stdout, answer.header.as_ref())?;
+                writeln!(self.stdout, "\"Succeeded\" : {}", answer.succeeded)?;
+            }
+            Format::Json => return self.json(json::txn(answer)),
+            Format::Protobuf => return self.protobuf(answer),
         }
+        for response in responses(answer) {
+            if self.format != Format::Fields {
+                writeln!(self.stdout)?;
+            }
+            match response {
+                Response::ResponsePut(answer) => self.put(answer)?,
+                Response::ResponseRange(answer) => self.get(answer)?,
+                Response::ResponseDeleteRange(answer) => self.del(answer)?,
+                Response::ResponseTxn(answer) => self.txn(answer)?,
+            }
+        }
+        Ok(())
     }
 
     /// As in etcdctl, `table` falls back to the simple format. The same applies to leases.
     pub(crate) fn watch(&mut self, answer: &WatchResponse) -> io::Result<()> {
         match self.format {
             Format::Simple | Format::Table => simple::watch(self.stdout, answer, self.hex),
-            Format::Json => json::line(self.stdout, &json::Watch::from(answer)),
+            Format::Json => self.json(json::watch(answer)),
             Format::Fields => fields::watch(self.stdout, answer),
             Format::Protobuf => self.protobuf(answer),
         }
@@ -161,8 +180,8 @@ impl Output<'_> {
             Format::Simple | Format::Table => {
                 writeln!(self.stdout, "lease {id:016x} granted with TTL({ttl}s)")
             }
-            Format::Json => json::line(self.stdout, &json::Granted::from(answer)),
-            Format::Fields => fields::lease_granted(self.stdout, answer),
+            Format::Json => self.json(json::lease_granted(answer)),
+            Format::Fields => fields::lease(self.stdout, answer.header.as_ref(), *id, *ttl),
             Format::Protobuf => self.protobuf(answer),
         }
     }
@@ -173,8 +192,8 @@ impl Output<'_> {
             Format::Simple | Format::Table => {
                 writeln!(self.stdout, "lease {id:016x} keepalived with TTL({ttl})")
             }
-            Format::Json => json::line(self.stdout, &json::Renewed::from(answer)),
-            Format::Fields => fields::lease_renewed(self.stdout, answer),
+            Format::Json => self.json(json::lease_renewed(answer)),
+            Format::Fields => fields::lease(self.stdout, answer.header.as_ref(), *id, *ttl),
             Format::Protobuf => self.protobuf(answer),
         }
     }
@@ -188,7 +207,7 @@ impl Output<'_> {
             Format::Simple | Format::Table => {
                 simple::lease_time_to_live(self.stdout, answer, has_keys)
             }
-            Format::Json => json::line(self.stdout, &json::TimeToLive::from(answer)),
+            Format::Json => self.json(json::lease_time_to_live(answer)),
             Format::Fields => fields::lease_time_to_live(self.stdout, answer),
             Format::Protobuf => self.protobuf(answer),
         }
@@ -197,7 +216,7 @@ impl Output<'_> {
     pub(crate) fn leases(&mut self, answer: &LeaseLeasesResponse) -> io::Result<()> {
         match self.format {
             Format::Simple | Format::Table => simple::leases(self.stdout, answer),
-            Format::Json => json::line(self.stdout, &json::Leases::from(answer)),
+            Format::Json => self.json(json::leases(answer)),
             Format::Fields => fields::leases(self.stdout, answer),
             Format::Protobuf => self.protobuf(answer),
         }
@@ -207,10 +226,7 @@ impl Output<'_> {
     pub(crate) fn status(&mut self, rows: &[(String, StatusResponse)]) -> io::Result<()> {
         match self.format {
             Format::Simple => simple::status(self.stdout, rows),
-            Format::Json => {
-                let rows: Vec<json::Status<'_>> = rows.iter().map(json::Status::from).collect();
-                json::line(self.stdout, &rows)
-            }
+            Format::Json => self.json(json::array(rows, json::status)),
             Format::Table => table::status(self.stdout, rows),
             Format::Fields => fields::status(self.stdout, rows),
             Format::Protobuf => Err(no_protobuf()),
@@ -221,7 +237,7 @@ impl Output<'_> {
     pub(crate) fn alarms(&mut self, answer: &AlarmResponse) -> io::Result<()> {
         match self.format {
             Format::Simple | Format::Table => simple::alarms(self.stdout, answer),
-            Format::Json => json::line(self.stdout, &json::Alarms::from(answer)),
+            Format::Json => self.json(json::alarms(answer)),
             Format::Fields => fields::alarms(self.stdout, answer),
             Format::Protobuf => self.protobuf(answer),
         }
@@ -278,9 +294,7 @@ impl Output<'_> {
     pub(crate) fn member_added(&mut self, added: &MemberAddResponse) -> io::Result<()> {
         let list = MemberListResponse { header: added.header, members: added.members.clone() };
         match self.format {
-            Format::Json => {
-                json::line(self.stdout, &json::Members::new(&list, added.member.as_ref(), self.hex))
-            }
+            Format::Json => self.json(json::members(&list, added.member.as_ref(), self.hex)),
             Format::Protobuf => self.protobuf(added),
             _ => self.members(&list, &[]),
         }
@@ -293,7 +307,7 @@ impl Output<'_> {
     ) -> io::Result<()> {
         match self.format {
             Format::Simple => simple::members(self.stdout, answer, witnesses),
-            Format::Json => json::line(self.stdout, &json::Members::new(answer, None, self.hex)),
+            Format::Json => self.json(json::members(answer, None, self.hex)),
             Format::Table => table::members(self.stdout, answer, witnesses),
             Format::Fields => fields::members(self.stdout, answer),
             Format::Protobuf => self.protobuf(answer),

@@ -5,14 +5,13 @@ use std::io::{self, Write};
 use kontiki_server::proto::{
     etcdserverpb::{
         AlarmResponse, DeleteRangeResponse, LeaseLeasesResponse, LeaseTimeToLiveResponse,
-        MemberListResponse, PutResponse, RangeResponse, StatusResponse, TxnResponse, WatchResponse,
-        response_op::Response,
+        MemberListResponse, PutResponse, RangeResponse, StatusResponse, WatchResponse,
     },
     kontikipb::WitnessStatus,
     mvccpb::KeyValue,
 };
 
-use super::{event_name, responses, text};
+use super::{event_name, text};
 
 pub(super) fn put(out: &mut dyn Write, answer: &PutResponse, hex: bool) -> io::Result<()> {
     writeln!(out, "OK")?;
@@ -67,20 +66,6 @@ pub(super) fn leases(out: &mut dyn Write, answer: &LeaseLeasesResponse) -> io::R
     answer.leases.iter().try_for_each(|lease| writeln!(out, "{:016x}", lease.id))
 }
 
-pub(super) fn txn(out: &mut dyn Write, answer: &TxnResponse, hex: bool) -> io::Result<()> {
-    writeln!(out, "{}", if answer.succeeded { "SUCCESS" } else { "FAILURE" })?;
-    for response in responses(answer) {
-        writeln!(out)?;
-        match response {
-            Response::ResponsePut(answer) => put(out, answer, hex)?,
-            Response::ResponseRange(answer) => get(out, answer, hex)?,
-            Response::ResponseDeleteRange(answer) => del(out, answer, hex)?,
-            Response::ResponseTxn(answer) => txn(out, answer, hex)?,
-        }
-    }
-    Ok(())
-}
-
 pub(super) fn status(out: &mut dyn Write, rows: &[(String, StatusResponse)]) -> io::Result<()> {
     rows.iter().try_for_each(|(endpoint, status)| {
         writeln!(out, "{}", text::status_cells(endpoint, status).join(", "))
@@ -100,7 +85,7 @@ pub(super) fn members(
 /// Each line has a trailing space, because Go prints a protobuf message that way.
 pub(super) fn alarms(out: &mut dyn Write, answer: &AlarmResponse) -> io::Result<()> {
     answer.alarms.iter().try_for_each(|alarm| {
-        writeln!(out, "memberID:{} alarm:{} ", alarm.member_id, text::alarm_name(alarm.alarm()))
+        writeln!(out, "memberID:{} alarm:{} ", alarm.member_id, alarm.alarm().as_str_name())
     })
 }
 

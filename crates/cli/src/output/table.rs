@@ -7,14 +7,13 @@ use kontiki_server::{
     proto::{
         etcdserverpb::{
             DeleteRangeResponse, MemberListResponse, PutResponse, RangeResponse, StatusResponse,
-            TxnResponse, response_op::Response,
         },
         kontikipb::WitnessStatus,
         mvccpb::KeyValue,
     },
 };
 
-use super::{responses, text};
+use super::text;
 
 const PAIR: [&str; 6] = ["KEY", "VALUE", "CREATE REV", "MOD REV", "VERSION", "LEASE"];
 
@@ -34,20 +33,6 @@ pub(super) fn get(out: &mut dyn Write, answer: &RangeResponse) -> io::Result<()>
 pub(super) fn del(out: &mut dyn Write, answer: &DeleteRangeResponse) -> io::Result<()> {
     writeln!(out, "{} deleted", answer.deleted)?;
     if answer.prev_kvs.is_empty() { Ok(()) } else { pairs(out, &answer.prev_kvs) }
-}
-
-pub(super) fn txn(out: &mut dyn Write, answer: &TxnResponse) -> io::Result<()> {
-    writeln!(out, "{}", if answer.succeeded { "SUCCESS" } else { "FAILURE" })?;
-    for response in responses(answer) {
-        writeln!(out)?;
-        match response {
-            Response::ResponsePut(answer) => put(out, answer)?,
-            Response::ResponseRange(answer) => get(out, answer)?,
-            Response::ResponseDeleteRange(answer) => del(out, answer)?,
-            Response::ResponseTxn(answer) => txn(out, answer)?,
-        }
-    }
-    Ok(())
 }
 
 /// The headings of `status`, which puts the newer columns last.

@@ -1,16 +1,7 @@
 //! Text formatting that several output formats share.
 
-use kontiki_server::proto::etcdserverpb::{AlarmType, Member, StatusResponse};
+use kontiki_server::proto::etcdserverpb::{Member, StatusResponse};
 use kontiki_server::proto::kontikipb::WitnessStatus;
-
-/// The protocol's name for an alarm.
-pub(super) fn alarm_name(alarm: AlarmType) -> &'static str {
-    match alarm {
-        AlarmType::None => "NONE",
-        AlarmType::Nospace => "NOSPACE",
-        AlarmType::Corrupt => "CORRUPT",
-    }
-}
 
 /// Formats a size as etcdctl does: in powers of 1,000, with at least two digits, as in `20 kB`.
 pub(crate) fn size(bytes: i64) -> String {

@@ -167,11 +167,11 @@ pub(crate) async fn import(
     };
     words += &users.map(|users| remaining_auth_steps(&users, client)).unwrap_or_default();
     let answer = Answer::new(Some(header), words)
-        .with("keys", &keys)
-        .with("leases", &leases)
-        .with("revision", &revision)
-        .with("sha256", &sum)
-        .with("revisions_preserved", &has_revisions)
+        .with("keys", keys)
+        .with("leases", leases)
+        .with("revision", revision)
+        .with("sha256", sum.as_str())
+        .with("revisions_preserved", has_revisions)
         .with_line("Keys", keys)
         .with_line("Leases", leases)
         .with_line("Revision", revision)
