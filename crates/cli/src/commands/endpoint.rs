@@ -6,10 +6,10 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
+use futures_util::future::join_all;
 use kontiki_server::proto::etcdserverpb::{
     AlarmRequest, AlarmType, DefragmentRequest, HashKvRequest, RangeRequest, StatusRequest,
 };
-use tokio::task::JoinSet;
 use tonic::Code;
 
 use super::{status::members, witness};
@@ -92,7 +92,8 @@ pub(super) async fn endpoint(
     let endpoints = args.which.endpoints(client).await?;
     match args.action {
         Action::Health => {
-            let rows = health(endpoints, client).await?;
+            // Concurrently, so that their timeouts overlap.
+            let rows = join_all(endpoints.into_iter().map(|at| health_of(at, client))).await;
             client.output(stdout).health(&rows)?;
             let is_healthy = rows.iter().all(|row| row.health);
             if is_healthy { Ok(()) } else { Err(Failure::new("unhealthy cluster")) }
@@ -137,21 +138,6 @@ async fn query_each<T>(
     let missed =
         if failures.is_empty() { Ok(()) } else { Err(Failure::new(failures.join("\n       "))) };
     (rows, missed)
-}
-
-/// Queries all endpoints concurrently, so that their timeouts overlap.
-async fn health(endpoints: Vec<String>, client: &ClientArgs) -> Result<Vec<Health>, Failure> {
-    let mut asked = JoinSet::new();
-    for (place, endpoint) in endpoints.into_iter().enumerate() {
-        let client = client.clone();
-        asked.spawn(async move { (place, health_of(endpoint, &client).await) });
-    }
-    let mut rows = Vec::new();
-    while let Some(answer) = asked.join_next().await {
-        rows.push(answer.map_err(Failure::new)?);
-    }
-    rows.sort_by_key(|(place, _)| *place);
-    Ok(rows.into_iter().map(|(_, row)| row).collect())
 }
 
 /// A server is healthy if it serves a linearizable read and has no alarm.

@@ -5,8 +5,9 @@ use std::{
     time::{Duration, Instant},
 };
 
+use futures_util::future::join_all;
 use kontiki_server::proto::etcdserverpb::{StatusRequest, StatusResponse};
-use tokio::{task::JoinSet, time};
+use tokio::time;
 
 use super::cluster::Cluster;
 use crate::client::Connection;
@@ -104,22 +105,13 @@ impl Watcher {
 
     /// Polls all servers concurrently.
     pub(super) async fn poll(&mut self, cluster: &mut Cluster) -> Vec<View> {
-        let mut queries = JoinSet::new();
-        for (index, endpoint) in self.endpoints.iter().enumerate() {
-            let (endpoint, client) = (endpoint.clone(), self.clients.get(index).cloned().flatten());
-            queries.spawn(async move { (index, query_status(&endpoint, client).await) });
-        }
-        let mut responses = vec![None; self.endpoints.len()];
-        while let Some(response) = queries.join_next().await {
-            let Ok((index, response)) = response else { continue };
-            let (client, status) = response.unzip();
-            if let Some(slot) = self.clients.get_mut(index) {
-                *slot = client;
-            }
-            if let Some(slot) = responses.get_mut(index) {
-                *slot = status;
-            }
-        }
+        let queries =
+            self.endpoints.iter().zip(&mut self.clients).map(async |(endpoint, client)| {
+                let (connection, status) = query_status(endpoint, client.clone()).await.unzip();
+                *client = connection;
+                status
+            });
+        let responses = join_all(queries).await;
         let views = cluster.servers.iter_mut().zip(&self.last).zip(responses);
         self.last = views
             .map(|((server, last), response)| {
