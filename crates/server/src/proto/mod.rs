@@ -251,8 +251,7 @@ pub mod kontikipb {
         Finish = 3,
         /// Allows `UserAdd` to replace an imported root user while authentication is disabled.
         AdoptRoot = 4,
-        /// Computes the SHA-256 of the imported events. An older server
-        /// treats this as `Get`.
+        /// Computes the SHA-256 of the imported events.
         HashHistory = 5,
     }
 

@@ -148,12 +148,12 @@ impl Importer {
     }
 
     /// Hashes the destination's events of the revisions `first..=last`. Returns the first revision
-    /// that is not compacted and the hash, or `None` if the server does not support this.
+    /// that is not compacted and the hash.
     pub(super) async fn hash_history(
         &self,
         first: i64,
         last: i64,
-    ) -> Result<Option<(i64, Bytes)>, Failure> {
+    ) -> Result<(i64, Bytes), Failure> {
         let mut hash = request(ImportAction::HashHistory);
         (hash.start_revision, hash.revision) = (first, last);
         loop {
@@ -161,9 +161,7 @@ impl Importer {
                 // A compaction overtook the scan. The next one starts after it.
                 Err(status) if is_compacted(&status) => {}
                 Err(status) => return Err(self.to.failure(&status)),
-                Ok(ImportResponse { start_revision, history_hash, .. }) => {
-                    return Ok((!history_hash.is_empty()).then_some((start_revision, history_hash)));
-                }
+                Ok(response) => return Ok((response.start_revision, response.history_hash)),
             }
         }
     }

@@ -40,14 +40,7 @@ impl Copy {
     ) -> Result<(), Stop> {
         while *next <= last {
             let end = last.min(next.saturating_add(REVISIONS_MAX));
-            let Some((first, imported)) = importer.hash_history(*next, end).await? else {
-                self.progress.print_line(
-                    "Only the keys are verified, because the destination is too old to hash its \
-                     history.",
-                );
-                *next = i64::MAX;
-                break;
-            };
+            let (first, imported) = importer.hash_history(*next, end).await?;
             if end < first {
                 *next = first;
                 continue;
