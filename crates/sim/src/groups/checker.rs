@@ -29,14 +29,12 @@ pub(super) struct Workload {
     pub(super) defers_flushes: bool,
     /// The state that the next flush makes durable.
     pub(super) unflushed: Option<State>,
-    pub(super) snapshots_taken: u64,
 }
 
 /// Counts the objects that hold one of its tokens.
 #[derive(Debug, Default)]
 pub(super) struct Gauge {
     tokens: Arc<()>,
-    pub(super) max: usize,
 }
 
 impl Gauge {
@@ -49,8 +47,7 @@ impl Gauge {
         self.tokens = Arc::default();
     }
 
-    pub(super) fn token(&mut self) -> Arc<()> {
-        self.max = self.max.max(self.now() + 1);
+    pub(super) fn token(&self) -> Arc<()> {
         Arc::clone(&self.tokens)
     }
 }

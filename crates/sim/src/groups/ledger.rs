@@ -199,7 +199,6 @@ impl StateMachine for Ledger {
         let (host, costs) = (self.replica.0, self.costs());
         let mut checker = lock(&self.checker);
         checker.count("snapshots taken");
-        checker.workload_of(self.replica).snapshots_taken += 1;
         let token = checker.frozen_on(host).token();
         let is_bounded = !checker.is_strict || checker.frozen_on(host).now() <= FROZEN_MAX;
         checker.require(is_bounded, || format!("guarantee B: host {host} has too many snapshots"));

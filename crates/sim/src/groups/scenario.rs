@@ -212,12 +212,6 @@ impl Settings {
 }
 
 impl Scenario {
-    /// Returns the seed from which the run's remaining random decisions are derived.
-    #[must_use]
-    pub fn seed(&self) -> u64 {
-        self.settings.seed
-    }
-
     /// Returns the number of faults and operator requests.
     #[must_use]
     pub fn step_count(&self) -> usize {

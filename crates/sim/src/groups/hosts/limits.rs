@@ -70,19 +70,4 @@ impl Hosts {
             checker.stored.insert(replica, state);
         }
     }
-
-    /// Returns how many snapshots a group's state machine has taken on one host.
-    pub fn snapshots_taken(&self, host: u64, group: u64) -> u64 {
-        lock(&self.checker).workload_of((host, GroupId(group))).snapshots_taken
-    }
-
-    /// Returns the number of a host's snapshots that were taken and are not completely written yet.
-    pub fn frozen_snapshots(&self, host: u64) -> usize {
-        lock(&self.checker).frozen_on(host).now()
-    }
-
-    /// Returns the highest value that [`frozen_snapshots`](Self::frozen_snapshots) has had.
-    pub fn frozen_snapshots_max(&self, host: u64) -> usize {
-        lock(&self.checker).frozen_on(host).max
-    }
 }
