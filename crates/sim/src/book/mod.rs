@@ -17,9 +17,7 @@ pub use figure::{FIGURES, Figure};
 pub use replay::{Moment, Server, moments};
 
 use crate::{
-    report::trace::{
-        Event, Failure, JsonLines, Listener, Listeners, Recorder, RunName, report_run,
-    },
+    report::trace::{Failure, JsonLines, Listener, Listeners, Recorder, RunName, report_run},
     world::Setup,
 };
 use stage::{ScriptResult, Stage, Stop};
@@ -106,11 +104,11 @@ impl Chapter {
         self.runs
             .iter()
             .map(|story| {
-                let trace = Rc::new(RefCell::new(Text::default()));
+                let trace = Rc::new(RefCell::new(JsonLines::default()));
                 let mut listeners = Listeners::default();
                 listeners.add(Rc::clone(&trace) as Rc<RefCell<dyn Listener>>);
                 self.play_one(story, &listeners)?;
-                let text = std::mem::take(&mut trace.borrow_mut().0.text);
+                let text = std::mem::take(&mut trace.borrow_mut().text);
                 Ok(text)
             })
             .collect()
@@ -155,22 +153,4 @@ fn play(story: &Story, seed: u64, recorder: Recorder) -> ScriptResult {
         setup.config.inflight_messages_max = 1;
     }
     (story.play)(&mut Stage::new(setup, recorder))
-}
-
-/// Keeps a trace in memory.
-#[derive(Debug, Default)]
-struct Text(JsonLines);
-
-impl Listener for Text {
-    fn begin(&mut self, run: &RunName) {
-        self.0.begin(run);
-    }
-
-    fn event(&mut self, event: &Event<'_>) {
-        self.0.event(event);
-    }
-
-    fn end(&mut self, at: Duration, failure: Option<&str>) {
-        self.0.end(at, failure);
-    }
 }

@@ -5,7 +5,7 @@
 
 use std::{io, time::Duration};
 
-use crate::report::trace::{Event, JsonLines, Listener, RunName};
+use crate::report::trace::{Event, JsonTrace, Listener, RunName};
 
 /// The viewer's modules, in dependency order.
 const MODULES: [(&str, &str); 6] = [
@@ -23,18 +23,14 @@ const STYLE: &str = include_str!("picture/page.css");
 /// A [`Listener`] that writes runs to a self-contained HTML trace viewer.
 #[doc(alias = "TraceViewer", alias = "html")]
 #[derive(Debug)]
-pub struct Picture<W> {
-    out: W,
-    lines: JsonLines,
-    result: io::Result<()>,
-}
+pub struct Picture<W>(JsonTrace<W>);
 
 impl<W: io::Write> Picture<W> {
     /// Creates a listener that streams the HTML page to `out`.
     pub fn new(out: W) -> Self {
-        let mut picture = Self { out, lines: JsonLines::default(), result: Ok(()) };
-        picture.write(&program());
-        picture
+        let mut trace = JsonTrace::new(out);
+        trace.out.write(&program());
+        Self(trace)
     }
 
     /// Flushes the output.
@@ -43,43 +39,24 @@ impl<W: io::Write> Picture<W> {
     ///
     /// Returns the first write error.
     pub fn finish(&mut self) -> io::Result<()> {
-        std::mem::replace(&mut self.result, Ok(())).and_then(|()| self.out.flush())
-    }
-
-    fn write(&mut self, text: &str) {
-        if self.result.is_ok() {
-            self.result = self.out.write_all(text.as_bytes());
-        }
-    }
-
-    fn write_lines(&mut self) {
-        let text = std::mem::take(&mut self.lines.text);
-        self.write(&text);
-        self.lines.text = text; // reuse its capacity
-        self.lines.text.clear();
+        self.0.finish()
     }
 }
 
 impl<W: io::Write> Listener for Picture<W> {
     fn begin(&mut self, run: &RunName) {
-        self.write("<script type=\"application/x-ndjson\">\n");
-        self.lines.begin(run);
-        self.write_lines();
+        self.0.out.write("<script type=\"application/x-ndjson\">\n");
+        self.0.begin(run);
     }
 
     fn event(&mut self, event: &Event<'_>) {
-        self.lines.event(event);
-        self.write_lines();
+        self.0.event(event);
     }
 
     fn end(&mut self, at: Duration, failure: Option<&str>) {
-        self.lines.end(at, failure);
-        self.write_lines();
-        self.write("</script>\n");
-        // Flush now, because a panic may abort the process.
-        if self.result.is_ok() {
-            self.result = self.out.flush();
-        }
+        self.0.end(at, failure);
+        self.0.out.write("</script>\n");
+        self.0.out.flush();
     }
 }
 

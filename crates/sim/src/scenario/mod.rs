@@ -65,13 +65,8 @@ pub const LEADER: u64 = u64::MAX;
 type Field = (&'static str, fn(&Scenario) -> u64, fn(&mut Scenario, u64));
 
 macro_rules! field {
-    ($name:literal, $($path:ident).+) => {
-        ($name, |s| number(s.$($path).+), |s, value| s.$($path).+ = From::from(Number(value)))
-    };
-    (pair $name:literal, $at:tt, $($path:ident).+) => {
-        ($name, |s| micros(s.$($path).+.$at), |s, value| {
-            s.$($path).+.$at = Duration::from_micros(value);
-        })
+    ($name:literal, $($path:tt).+) => {
+        ($name, |s| s.$($path).+.to_number(), |s, value| s.$($path).+ = Setting::from_number(value))
     };
 }
 
@@ -79,7 +74,7 @@ const FIELDS: &[Field] = &[
     field!("seed", setup.seed),
     field!("nodes", setup.nodes),
     field!("clients", clients),
-    ("end", |s| micros(s.end), |s, value| s.end = Duration::from_micros(value)),
+    field!("end", end),
     field!("rest", rest),
     field!("first", first),
     field!("careless", is_careless),
@@ -91,8 +86,8 @@ const FIELDS: &[Field] = &[
             s.trial = known.find(|trial| *trial as u64 == value).unwrap_or(Trial::None);
         },
     ),
-    field!(pair "delay-min", 0, setup.network.delay),
-    field!(pair "delay-max", 1, setup.network.delay),
+    field!("delay-min", setup.network.delay.0),
+    field!("delay-max", setup.network.delay.1),
     field!("loss", setup.network.loss),
     field!("duplicates", setup.network.duplicates),
     field!("stragglers", setup.network.stragglers),
@@ -101,16 +96,16 @@ const FIELDS: &[Field] = &[
     field!("keeps-in-flight", setup.network.keeps_in_flight),
     field!("rate", setup.network.rate),
     field!("lanes", setup.network.has_lanes),
-    field!(pair "sync-min", 0, setup.sync),
-    field!(pair "sync-max", 1, setup.sync),
+    field!("sync-min", setup.sync.0),
+    field!("sync-max", setup.sync.1),
     field!("stalls", setup.stalls),
     field!("slow-reads", setup.slow_reads),
     field!("copy-on-write", setup.disk.copies_on_write),
     field!("late-allocation", setup.disk.allocates_late),
     field!("torn-unreadable", setup.disk.hides_torn_sectors),
     field!("forgets-directories", setup.disk.forgets_directories),
-    field!(pair "apply-min", 0, setup.apply),
-    field!(pair "apply-max", 1, setup.apply),
+    field!("apply-min", setup.apply.0),
+    field!("apply-max", setup.apply.1),
     (
         "durable-machine",
         |s| s.setup.machine as u64,
@@ -125,19 +120,11 @@ const FIELDS: &[Field] = &[
     field!("store-segment-bytes", setup.store.segment_bytes),
     field!("store-checkpoint-bytes", setup.store.checkpoint_bytes),
     field!("store-cache-bytes", setup.store.value_cache_bytes),
-    field!(pair "store-flush-min", 0, setup.store_flush),
-    field!(pair "store-flush-max", 1, setup.store_flush),
+    field!("store-flush-min", setup.store_flush.0),
+    field!("store-flush-max", setup.store_flush.1),
     field!("clock-drift", setup.clock_drift),
-    (
-        "timer-lateness",
-        |s| micros(s.setup.timer_lateness),
-        |s, value| s.setup.timer_lateness = Duration::from_micros(value),
-    ),
-    (
-        "request-timeout",
-        |s| micros(s.setup.request_timeout),
-        |s, value| s.setup.request_timeout = Duration::from_micros(value),
-    ),
+    field!("timer-lateness", setup.timer_lateness),
+    field!("request-timeout", setup.request_timeout),
     field!("given-back", setup.given_back),
     field!("stores", setup.has_stores),
     field!("snapshot-bytes", setup.snapshot_bytes),
@@ -170,49 +157,50 @@ const FIELDS: &[Field] = &[
     field!("watch-bytes-max", setup.watch_bytes_max),
 ];
 
-/// A parsed number, before conversion to the type of its field.
-struct Number(u64);
+/// The type of a field, which the text format holds as a number.
+trait Setting {
+    fn to_number(self) -> u64;
+    fn from_number(number: u64) -> Self;
+}
 
-impl From<Number> for u64 {
-    fn from(number: Number) -> Self {
-        number.0
+impl Setting for u64 {
+    fn to_number(self) -> u64 {
+        self
     }
-}
-impl From<Number> for usize {
-    fn from(number: Number) -> Self {
-        Self::try_from(number.0).unwrap_or(Self::MAX)
-    }
-}
-impl From<Number> for bool {
-    fn from(number: Number) -> Self {
-        number.0 != 0
+
+    fn from_number(number: u64) -> Self {
+        number
     }
 }
 
-fn number<T: Into<Plain>>(value: T) -> u64 {
-    value.into().0
-}
-
-struct Plain(u64);
-
-impl From<u64> for Plain {
-    fn from(value: u64) -> Self {
-        Self(value)
+impl Setting for usize {
+    fn to_number(self) -> u64 {
+        u64::try_from(self).unwrap_or(u64::MAX)
     }
-}
-impl From<usize> for Plain {
-    fn from(value: usize) -> Self {
-        Self(u64::try_from(value).unwrap_or(u64::MAX))
-    }
-}
-impl From<bool> for Plain {
-    fn from(value: bool) -> Self {
-        Self(value.into())
+
+    fn from_number(number: u64) -> Self {
+        Self::try_from(number).unwrap_or(Self::MAX)
     }
 }
 
-fn micros(time: Duration) -> u64 {
-    u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
+impl Setting for bool {
+    fn to_number(self) -> u64 {
+        self.into()
+    }
+
+    fn from_number(number: u64) -> Self {
+        number != 0
+    }
+}
+
+impl Setting for Duration {
+    fn to_number(self) -> u64 {
+        u64::try_from(self.as_micros()).unwrap_or(u64::MAX)
+    }
+
+    fn from_number(number: u64) -> Self {
+        Self::from_micros(number)
+    }
 }
 
 const HEADING: &str = "kontiki scenario 1";
@@ -230,7 +218,7 @@ impl fmt::Display for Scenario {
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (word, count) = self.what.word();
-        write!(f, "at {} {word}", micros(self.at))?;
+        write!(f, "at {} {word}", self.at.to_number())?;
         for &arg in &self.args[..count] {
             if arg == LEADER { f.write_str(" leader")? } else { write!(f, " {arg}")? }
         }

@@ -11,7 +11,7 @@ use kontiki_store::LeaseCommand;
 use serde_json::Value;
 
 use super::{
-    Detail, Event, Fate, Fault, How, Kind, Listener, Note, Run, RunName, Summary, Undelivered,
+    Detail, Event, Fate, Fault, How, Kind, Listener, Note, Run, RunName, Sink, Summary, Undelivered,
 };
 use crate::workload::{
     command::{Action, command_of},
@@ -28,15 +28,14 @@ const VALUE_CHARS_MAX: usize = 120;
 /// A [`Listener`] that writes runs in JSON Lines format. See `docs/internals/trace-format.md`.
 #[derive(Debug)]
 pub struct JsonTrace<W> {
-    out: W,
+    pub(crate) out: Sink<W>,
     lines: JsonLines,
-    result: io::Result<()>,
 }
 
 impl<W: io::Write> JsonTrace<W> {
     /// Creates a listener that streams the trace to `out`.
     pub fn new(out: W) -> Self {
-        Self { out, lines: JsonLines::default(), result: Ok(()) }
+        Self { out: Sink::new(out), lines: JsonLines::default() }
     }
 
     /// Flushes the output.
@@ -45,13 +44,11 @@ impl<W: io::Write> JsonTrace<W> {
     ///
     /// Returns the first write error.
     pub fn finish(&mut self) -> io::Result<()> {
-        std::mem::replace(&mut self.result, Ok(())).and_then(|()| self.out.flush())
+        self.out.finish()
     }
 
     fn write(&mut self) {
-        if self.result.is_ok() {
-            self.result = self.out.write_all(self.lines.text.as_bytes());
-        }
+        self.out.write(&self.lines.text);
         self.lines.text.clear();
     }
 }
@@ -70,10 +67,7 @@ impl<W: io::Write> Listener for JsonTrace<W> {
     fn end(&mut self, at: Duration, failure: Option<&str>) {
         self.lines.end(at, failure);
         self.write();
-        // Flush now, because a panic may abort the process.
-        if self.result.is_ok() {
-            self.result = self.out.flush();
-        }
+        self.out.flush();
     }
 }
 
@@ -86,8 +80,8 @@ pub(crate) struct JsonLines {
     written_entries: BTreeSet<(Index, Term)>,
 }
 
-impl JsonLines {
-    pub(crate) fn begin(&mut self, run: &RunName) {
+impl Listener for JsonLines {
+    fn begin(&mut self, run: &RunName) {
         self.written_entries.clear();
         Line::new(&mut self.text)
             .text("run", &run.name)
@@ -98,7 +92,7 @@ impl JsonLines {
             .end();
     }
 
-    pub(crate) fn event(&mut self, event: &Event<'_>) {
+    fn event(&mut self, event: &Event<'_>) {
         if let Detail::Write(batch) = event.detail {
             for entry in &batch.entries {
                 if self.written_entries.insert((entry.id.index, entry.id.term)) {
@@ -111,7 +105,7 @@ impl JsonLines {
         describe(line, event).end();
     }
 
-    pub(crate) fn end(&mut self, at: Duration, failure: Option<&str>) {
+    fn end(&mut self, at: Duration, failure: Option<&str>) {
         match failure {
             None => Line::event(&mut self.text, at, "end").end(),
             Some(what) => Line::event(&mut self.text, at, "failure").text("what", what).end(),

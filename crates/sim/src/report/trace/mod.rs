@@ -7,6 +7,7 @@
 mod json;
 mod listener;
 mod shiviz;
+mod sink;
 
 use std::{
     collections::VecDeque,
@@ -26,6 +27,7 @@ pub use shiviz::{SHIVIZ_EXPRESSION, ShivizLog};
 
 pub(crate) use json::JsonLines;
 pub(crate) use listener::{Detail, report_run};
+pub(crate) use sink::Sink;
 
 use crate::kernel::splitmix;
 

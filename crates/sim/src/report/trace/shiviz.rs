@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fmt::Write as _, io, time::Duration};
 
 use kontiki_raft::NodeId;
 
-use super::{Event, Fault, Listener, Note, RunName, Summary};
+use super::{Event, Fault, Listener, Note, RunName, Sink, Summary};
 
 /// The parser expression to enter in ShiViz.
 pub const SHIVIZ_EXPRESSION: &str = r"(?<event>.*)\n(?<host>\S*) (?<clock>{.*})";
@@ -15,17 +15,16 @@ type Clock = BTreeMap<u64, u64>;
 /// A [`Listener`] that writes runs as ShiViz logs with vector clocks.
 #[derive(Debug)]
 pub struct ShivizLog<W> {
-    out: W,
+    out: Sink<W>,
     clocks: BTreeMap<NodeId, Clock>,
     /// The sender's clock for each message. Kept after delivery, for duplicates.
     sent: BTreeMap<u64, Clock>,
-    result: io::Result<()>,
 }
 
 impl<W: io::Write> ShivizLog<W> {
     /// Creates a listener that streams the log to `out`.
     pub fn new(out: W) -> Self {
-        Self { out, clocks: BTreeMap::new(), sent: BTreeMap::new(), result: Ok(()) }
+        Self { out: Sink::new(out), clocks: BTreeMap::new(), sent: BTreeMap::new() }
     }
 
     /// Flushes the output.
@@ -34,13 +33,7 @@ impl<W: io::Write> ShivizLog<W> {
     ///
     /// Returns the first write error.
     pub fn finish(&mut self) -> io::Result<()> {
-        std::mem::replace(&mut self.result, Ok(())).and_then(|()| self.out.flush())
-    }
-
-    fn write(&mut self, text: &str) {
-        if self.result.is_ok() {
-            self.result = self.out.write_all(text.as_bytes());
-        }
+        self.out.finish()
     }
 }
 
@@ -70,13 +63,11 @@ impl<W: io::Write> Listener for ShivizLog<W> {
                 .expect("writing to a String cannot fail");
         }
         text.push_str("}\n");
-        self.write(&text);
+        self.out.write(&text);
     }
 
     fn end(&mut self, _: Duration, _: Option<&str>) {
-        if self.result.is_ok() {
-            self.result = self.out.flush();
-        }
+        self.out.flush();
     }
 }
 
