@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use parking_lot::RwLockWriteGuard;
 
 use crate::{
-    api::request::{PutRequest, Request, RequestOp, TxnRequest},
+    api::request::{PutRequest, Request, RequestOp},
     leases::LeaseCommand,
     mvcc::state::State,
     store::{Store, StoreCommand},
@@ -109,7 +109,10 @@ impl Store {
     pub fn memory_growth_bytes(command: &StoreCommand) -> u64 {
         match (command, command.request()) {
             (_, Some(Request::Put(put))) => put_growth(put),
-            (_, Some(Request::Txn(txn))) => txn_growth(txn),
+            (_, Some(Request::Txn(txn))) => txn.cost_max(&|op| match op {
+                RequestOp::Put(put) => put_growth(put),
+                _ => 0,
+            }),
             (StoreCommand::Lease(LeaseCommand::Grant { .. }), _) => LEASE_BYTES,
             (StoreCommand::Import(import), _) => {
                 import.events.iter().map(|event| key_growth(&event.key, event.lease != 0)).sum()
@@ -123,16 +126,6 @@ impl Store {
             _ => 0,
         }
     }
-}
-
-fn txn_growth(txn: &TxnRequest) -> u64 {
-    let op_growth = |op: &RequestOp| match op {
-        RequestOp::Put(put) => put_growth(put),
-        RequestOp::Txn(txn) => txn_growth(txn),
-        RequestOp::Range(_) | RequestOp::DeleteRange(_) | RequestOp::Empty => 0,
-    };
-    let branch_growth = |ops: &[RequestOp]| ops.iter().map(op_growth).sum::<u64>();
-    branch_growth(&txn.success).max(branch_growth(&txn.failure))
 }
 
 fn put_growth(put: &PutRequest) -> u64 {

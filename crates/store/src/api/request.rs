@@ -150,11 +150,15 @@ impl TxnRequest {
         self.ops().all(|op| matches!(op, RequestOp::Range(_)))
     }
 
-    /// Returns `true` if the transaction is [read-only](Self::is_read_only) and every range is
-    /// serializable.
-    #[must_use]
-    pub fn is_serializable(&self) -> bool {
-        self.ops().all(|op| matches!(op, RequestOp::Range(range) if range.serializable))
+    /// Returns the cost of the more expensive branch. `cost` is not called for nested transactions,
+    /// but for their operations.
+    pub(crate) fn cost_max(&self, cost: &impl Fn(&RequestOp) -> u64) -> u64 {
+        let of_op = |op: &RequestOp| match op {
+            RequestOp::Txn(txn) => txn.cost_max(cost),
+            _ => cost(op),
+        };
+        let of_branch = |ops: &[RequestOp]| ops.iter().map(of_op).sum::<u64>();
+        of_branch(&self.success).max(of_branch(&self.failure))
     }
 
     fn has_put(&self) -> bool {

@@ -301,10 +301,8 @@ fn ranges_in_a_transaction_read_old_revisions_too() {
 #[test]
 fn only_ranges_make_a_transaction_read_only() {
     let read_only = TxnRequest { failure: vec![range_op("b")], ..txn(vec![range_op("a")]) };
-    assert!(read_only.is_read_only() && !read_only.is_serializable());
+    assert!(read_only.is_read_only());
     assert!(!txn(vec![nested(vec![range_op("a")])]).is_read_only());
     let other_branch = TxnRequest { failure: vec![put_op("b", "1")], ..txn(vec![]) };
     assert!(!other_branch.is_read_only());
-    let local = RequestOp::Range(RangeRequest { serializable: true, ..range("a", "") });
-    assert!(txn(vec![local]).is_serializable());
 }

@@ -113,7 +113,7 @@ fn of_txn(txn: &pb::TxnRequest, all: &mut Vec<Need>) {
     }
 }
 
-/// Classifies a transaction as the store's `is_read_only` and `is_serializable` do.
+/// Classifies a transaction. It writes unless it is read-only by the store's `is_read_only`.
 fn txn_access(txn: &pb::TxnRequest) -> Access {
     let mut access = Local;
     for op in txn.success.iter().chain(&txn.failure) {

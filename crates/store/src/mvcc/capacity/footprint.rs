@@ -10,7 +10,7 @@ use crate::{
     api::{
         compressed::CompressedRequest,
         range_end::Span,
-        request::{DeleteRangeRequest, PutRequest, Request, RequestOp, TxnRequest},
+        request::{DeleteRangeRequest, PutRequest, Request, RequestOp},
     },
     leases::LeaseCommand,
     mvcc::state::State,
@@ -48,16 +48,6 @@ impl State {
             span => self.tombstones_in(span, &BTreeSet::new(), &[]),
         }
     }
-
-    fn txn_deletion_bytes(&self, txn: &TxnRequest) -> u64 {
-        let op_bytes = |op: &RequestOp| match op {
-            RequestOp::DeleteRange(delete) => self.range_deletion_bytes(delete),
-            RequestOp::Txn(txn) => self.txn_deletion_bytes(txn),
-            RequestOp::Put(_) | RequestOp::Range(_) | RequestOp::Empty => 0,
-        };
-        let branch_bytes = |ops: &[RequestOp]| ops.iter().map(op_bytes).sum::<u64>();
-        branch_bytes(&txn.success).max(branch_bytes(&txn.failure))
-    }
 }
 
 impl Store {
@@ -69,7 +59,10 @@ impl Store {
         let state = shared.state.read();
         let bytes = match (command, command.request()) {
             (_, Some(Request::DeleteRange(delete))) => state.range_deletion_bytes(delete),
-            (_, Some(Request::Txn(txn))) => state.txn_deletion_bytes(txn),
+            (_, Some(Request::Txn(txn))) => txn.cost_max(&|op| match op {
+                RequestOp::DeleteRange(delete) => state.range_deletion_bytes(delete),
+                _ => 0,
+            }),
             (
                 StoreCommand::Lease(
                     lease @ (LeaseCommand::Revoke { .. } | LeaseCommand::Expire { .. }),
@@ -94,7 +87,10 @@ impl Store {
             | StoreCommand::Bounded(request)
             | StoreCommand::Compressed(CompressedRequest(request)) => match request {
                 Request::Put(put) => self.put_growth(put),
-                Request::Txn(txn) => self.txn_growth(txn),
+                Request::Txn(txn) => txn.cost_max(&|op| match op {
+                    RequestOp::Put(put) => self.put_growth(put),
+                    _ => 0,
+                }),
                 Request::DeleteRange(_) | Request::Compact(_) => 0,
             },
             StoreCommand::Import(import) => {
@@ -103,16 +99,6 @@ impl Store {
             StoreCommand::Lease(_) | StoreCommand::Metadata(_) => GRANT_BYTES,
         };
         FRAME_OVERHEAD + records
-    }
-
-    fn txn_growth(&self, txn: &TxnRequest) -> u64 {
-        let op_growth = |op: &RequestOp| match op {
-            RequestOp::Put(put) => self.put_growth(put),
-            RequestOp::Txn(txn) => self.txn_growth(txn),
-            RequestOp::Range(_) | RequestOp::DeleteRange(_) | RequestOp::Empty => 0,
-        };
-        let branch_growth = |ops: &[RequestOp]| ops.iter().map(op_growth).sum::<u64>();
-        branch_growth(&txn.success).max(branch_growth(&txn.failure))
     }
 
     fn put_growth(&self, put: &PutRequest) -> u64 {
