@@ -156,7 +156,7 @@ impl Kv {
         at: EntryId,
         from: &mut dyn io::Read,
     ) -> io::Result<Machine> {
-        self.restore(at, from).map_err(restore_failed)?;
+        self.restore(at, from)?;
         self.machine().map_err(io::Error::other)
     }
 
@@ -404,14 +404,4 @@ fn repeated(txn: &TxnRequest, mut newest: &[u8]) -> Effect {
         _ => 0,
     };
     if sequence == asked { Effect::Repeated(at) } else { Effect::Stale }
-}
-
-/// Preserves the error kind of a full disk, as the server does.
-fn restore_failed(error: RestoreError) -> io::Error {
-    let RestoreError::Fatal(fatal) = error else { return io::Error::other(error) };
-    let kind = match &fatal {
-        Fatal::Io { source, .. } => source.downcast_ref().map(io::Error::kind),
-        _ => None,
-    };
-    io::Error::new(kind.unwrap_or(io::ErrorKind::Other), fatal)
 }

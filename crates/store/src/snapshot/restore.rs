@@ -93,6 +93,19 @@ pub enum RestoreError {
     Fatal(#[from] Fatal),
 }
 
+/// Preserves the error kind so that a full disk is recognized, and wraps [`Fatal`] directly so that
+/// it can be downcast.
+impl From<RestoreError> for io::Error {
+    fn from(error: RestoreError) -> Self {
+        let RestoreError::Fatal(fatal) = error else { return Self::other(error) };
+        let kind = match &fatal {
+            Fatal::Io { source, .. } => source.downcast_ref().map(Self::kind),
+            _ => None,
+        };
+        Self::new(kind.unwrap_or(io::ErrorKind::Other), fatal)
+    }
+}
+
 impl RestoreError {
     pub(super) const fn check_memory(bytes: u64, bytes_max: u64) -> Result<(), Self> {
         if bytes_max < bytes { Err(Self::NeedsMemory { bytes_max }) } else { Ok(()) }

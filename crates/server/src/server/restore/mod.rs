@@ -34,7 +34,7 @@ use crate::{
     proto::mvccpb,
     state::{
         backup::{CHECKSUM_BYTES, checksum_of},
-        machine::{is_no_space, restore_failed},
+        machine::is_no_space,
         members::{MemberRegistry, hash_of},
     },
     storage::{
@@ -562,7 +562,7 @@ impl Restore {
             });
         loaded.map_err(|error| match error {
             RestoreError::Read(source) => BackupError::Read { path: self.path.clone(), source },
-            RestoreError::Fatal(fatal) => match restore_failed(fatal.clone().into()) {
+            RestoreError::Fatal(fatal) => match RestoreError::Fatal(fatal.clone()).into() {
                 error if is_no_space(&error) => self.in_data_dir(error),
                 _ => BackupError::Store(fatal.into()),
             },

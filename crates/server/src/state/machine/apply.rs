@@ -17,7 +17,7 @@ use crate::{
         machine::{
             KvMachine, Reply,
             command::{LogCommand, Terms},
-            import, is_no_space, restore_failed,
+            import, is_no_space,
             restrictions::{self, Restrictions},
         },
         proposals::bulk_writes::BULK_BYTES_MIN,
@@ -216,7 +216,7 @@ impl Applier<'_> {
                 let at = (at.index.get(), at.term.get());
                 // The entry is committed, so failing on a full disk would recur at every restart.
                 while let Err(error) = store.reset(at, &step.command.metadata) {
-                    let error = restore_failed(error);
+                    let error = io::Error::from(error);
                     if !(is_no_space(&error) && store.wait_for_space()) {
                         return Err(error);
                     }

@@ -9,7 +9,7 @@ use std::{io, sync::atomic::Ordering};
 use kontiki::{EntryId, Index};
 use kontiki_store::{LeaseCommand, Request, RestoreError, StoreCommand};
 
-use super::{KvMachine, restore_failed};
+use super::KvMachine;
 use crate::{memory::DataClaim, storage::repair::NeedsStoreSpace};
 
 /// A committed command does not fit.
@@ -113,7 +113,7 @@ impl KvMachine {
         let error = match restored {
             Ok(()) => return Ok(Install::Done),
             Err(error @ RestoreError::NeedsMemory { .. }) => error,
-            Err(error) => return Err(restore_failed(error)),
+            Err(error) => return Err(error.into()),
         };
         if is_empty {
             self.signals.wanted_snapshot.store(0, Ordering::Relaxed);

@@ -19,7 +19,7 @@ use kontiki::{
     state::{DurableLog, LevelStatement, StateHash},
     storage::SnapshotView,
 };
-use kontiki_store::{Bytes, Fatal, Outcome, RestoreError, Store, StoreError, StoreSnapshot};
+use kontiki_store::{Bytes, Fatal, Outcome, Store, StoreError, StoreSnapshot};
 use prost::Message;
 use tokio::sync::{Mutex, Notify, watch};
 
@@ -334,17 +334,6 @@ impl StateMachine for KvMachine {
         apply::skip(self, &batch.commands[answered..], respond);
         Ok(())
     }
-}
-
-/// Converts a restore error for Raft. Preserves the error kind so that a full disk is recognized,
-/// and wraps [`Fatal`] directly so that it can be downcast.
-pub(crate) fn restore_failed(error: RestoreError) -> io::Error {
-    let RestoreError::Fatal(fatal) = error else { return io::Error::other(error) };
-    let kind = match &fatal {
-        Fatal::Io { source, .. } => source.downcast_ref().map(io::Error::kind),
-        _ => None,
-    };
-    io::Error::new(kind.unwrap_or(io::ErrorKind::Other), fatal)
 }
 
 /// Whether an operation failed because the disk is full.

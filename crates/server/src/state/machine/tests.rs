@@ -6,7 +6,7 @@ use kontiki::{
     Config, RealDisk, Recovered, StoreId, clock::Timestamp, health::NodeIdentity,
     storage::HardState, unstable::RaftCore,
 };
-use kontiki_store::{PutRequest, Request, StoreOptions};
+use kontiki_store::{PutRequest, Request, RestoreError, StoreOptions};
 use tempfile::TempDir;
 
 use super::*;
@@ -133,10 +133,10 @@ async fn a_canceled_restore_leaves_a_store_that_closes_and_restores_again() {
 fn a_restore_error_preserves_its_kind_and_corruption_details() {
     let full = Arc::new(io::Error::from(ErrorKind::StorageFull));
     let full = Fatal::Io { op: "restore", source: full };
-    assert_eq!(restore_failed(full.into()).kind(), ErrorKind::StorageFull);
+    assert_eq!(io::Error::from(RestoreError::Fatal(full)).kind(), ErrorKind::StorageFull);
     let corrupt = Fatal::Corrupt { file: "1.seg".into(), offset: 7, what: String::new() };
-    assert!(repair::damage_in(&restore_failed(corrupt.into())).is_some());
-    let other = restore_failed(RestoreError::Truncated);
+    assert!(repair::damage_in(&io::Error::from(RestoreError::Fatal(corrupt))).is_some());
+    let other = io::Error::from(RestoreError::Truncated);
     assert!(repair::damage_in(&other).is_none());
     assert_eq!(other.kind(), ErrorKind::Other);
 }
