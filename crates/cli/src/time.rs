@@ -18,6 +18,9 @@ const FORMATS: [&str; 2] = ["%F %T%.f %#z", "%F %R %#z"];
 /// The digits of a Unix time in seconds, from 2001 to 2286.
 const UNIX_DIGITS: usize = 10;
 
+/// humantime panics if a duration rounds up to 2^64 seconds, which takes more digits than this.
+const AGE_DIGITS_MAX: usize = 15;
+
 /// A parsed time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Time {
@@ -38,6 +41,9 @@ fn parse_at(text: &str, now: SystemTime) -> Result<Time, String> {
     // humantime takes it for months.
     if age.split(|c: char| !c.is_alphabetic()).any(|unit| unit == "M") {
         return Err("the unit `M` is ambiguous; write `m` or `months`".to_owned());
+    }
+    if AGE_DIGITS_MAX < age.bytes().filter(u8::is_ascii_digit).count() {
+        return Err(format!("the duration has more than {AGE_DIGITS_MAX} digits"));
     }
     let age = humantime::parse_duration(age.trim()).map_err(|error| error.to_string())?;
     let at = now.checked_sub(age).filter(|at| UNIX_EPOCH <= *at).ok_or("it is before 1970")?;
@@ -137,6 +143,8 @@ mod tests {
             ("10M ago", "`M` is ambiguous"),
             ("-10", "unit"),
             ("100 years ago", "before 1970"),
+            ("18446744073709551615s 1000000000ns ago", "digits"),
+            ("584542046090y 19752015s 0.5s 0.5s ago", "digits"),
             ("2026-02-30T09:30:00Z", "does not exist"),
             ("2026-03-01 10:30 UTC+1", "format"),
             ("", "format"),
