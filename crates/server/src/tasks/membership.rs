@@ -1,8 +1,8 @@
 //! Publishes this member's name, URLs and feature level to the cluster.
 
-use std::{path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, path::PathBuf, sync::Arc, time::Duration};
 
-use kontiki::with_causes;
+use kontiki::{NodeId, with_causes};
 
 use super::RETRY_INTERVAL;
 use crate::{
@@ -107,6 +107,14 @@ fn log_level(
     if let Some(held_back) = reporter.take(level, held_back, now) {
         tracing::info!(feature_level = level, held_back, "cluster feature level");
     }
+    for node in reporter.take_pinned(registry.pinned_nodes()) {
+        tracing::warn!(
+            name = registry.name_of(node),
+            "member holds back the feature level with a --feature-level-max below {}; restart it \
+             with 0.1.5 and without that flag before you upgrade it",
+            features::LEVEL_MIN,
+        );
+    }
     for (member, known) in members {
         if let Some(known) = known.filter(|known| *known < level) {
             let name = registry.name_of(member.node);
@@ -133,9 +141,17 @@ struct LevelReporter {
     low_since: Option<Duration>,
     /// The last logged description of the members that hold the level back.
     told: Option<String>,
+    /// The pinned members that have been logged.
+    pinned: BTreeSet<NodeId>,
 }
 
 impl LevelReporter {
+    /// Returns those of the `pinned` members that have not been logged yet.
+    fn take_pinned(&mut self, mut pinned: Vec<NodeId>) -> Vec<NodeId> {
+        pinned.retain(|node| self.pinned.insert(*node));
+        pinned
+    }
+
     /// Returns `None` if there is nothing to log. The inner value describes the members that have
     /// persistently held the level back, if any.
     fn take(
@@ -166,6 +182,14 @@ impl LevelReporter {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_pinned_member_is_reported_once() {
+        let mut reporter = LevelReporter::default();
+        assert_eq!(reporter.take_pinned(vec![NodeId(2)]), [NodeId(2)]);
+        assert_eq!(reporter.take_pinned(vec![NodeId(2), NodeId(3)]), [NodeId(3)]);
+        assert_eq!(reporter.take_pinned(vec![NodeId(2), NodeId(3)]), []);
+    }
 
     #[test]
     fn members_that_persistently_limit_the_feature_level_are_reported() {

@@ -93,6 +93,14 @@ fn a_released_cluster_at_a_lower_level_upgrades_one_member_at_a_time() {
                     client_command(&servers, index, &["role", "add", &name, ROOT]);
                     client_command(&servers, index, &["put", &name, "v", "--lease", &lease, ROOT]);
                 }
+                if level_max < CURRENT_LEVEL && upgraded == 0 {
+                    let is_warning =
+                        |line: &str| line.contains("holds back") && line.contains("n3");
+                    until("the pinned member is logged", async || {
+                        servers.log(0).lines().any(is_warning).then_some(())
+                    })
+                    .await;
+                }
             }
             until_level_at(&servers, running, CURRENT_LEVEL).await;
             if running.len() < 3 {

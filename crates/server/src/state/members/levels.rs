@@ -1,6 +1,6 @@
 //! Tracks the cluster's [feature level](features).
 
-use kontiki::{FeatureLevels, state::LevelStatement};
+use kontiki::{FeatureLevels, NodeId, state::LevelStatement};
 
 use super::{Inner, Member, MemberRegistry, data_nodes};
 use crate::{
@@ -25,16 +25,16 @@ impl Inner {
     pub(super) fn next_level(&self, members: &[Member]) -> Option<u64> {
         let is_held = members.iter().any(|member| !member.downgrade_target.is_empty());
         let agreed = self.levels.due(data_nodes(members)).filter(|_| !is_held);
-        let lowest = (!self.has_pinned_member()).then_some(features::LEVEL_MIN);
+        let lowest = self.pinned_members().next().is_none().then_some(features::LEVEL_MIN);
         let is_higher =
             |level: &u64| members.iter().all(|member| member.cluster_level.level < *level);
         agreed.max(lowest).filter(is_higher)
     }
 
-    /// Whether a member of 0.1.5 runs with a lower `--feature-level-max` than the lowest level. It
-    /// applies all commands of that level, but would exit if the level were recorded.
-    fn has_pinned_member(&self) -> bool {
-        self.members.iter().any(|member| {
+    /// The members of 0.1.5 that run with a lower `--feature-level-max` than the lowest level. They
+    /// apply all commands of that level, but would exit if the level were recorded.
+    fn pinned_members(&self) -> impl Iterator<Item = &Member> {
+        self.members.iter().filter(|member| {
             self.levels.known_by(member.node).is_some_and(|level| level < features::LEVEL_MIN)
                 && self.announced.get(&member.id).is_some_and(|info| self.started_after < info.at)
         })
@@ -57,6 +57,14 @@ impl MemberRegistry {
         let inner = self.inner();
         let known = inner.members.iter().map(|m| (m.clone(), inner.levels.known_by(m.node)));
         (inner.levels.level(), known.collect())
+    }
+
+    /// Returns the running members whose `--feature-level-max` keeps the lowest level from being
+    /// recorded.
+    pub(crate) fn pinned_nodes(&self) -> Vec<NodeId> {
+        let inner = self.inner();
+        let is_held = inner.levels.level() < features::LEVEL_MIN;
+        inner.pinned_members().filter(|_| is_held).map(|member| member.node).collect()
     }
 
     /// Whether an existing cluster is below the lowest level, and a member has yet to report its own.

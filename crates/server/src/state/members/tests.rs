@@ -315,9 +315,11 @@ fn a_pinned_member_holds_back_the_level_only_while_it_is_known_to_run() {
     assert_eq!(publish(&registry, &mut membership), 3);
     let Failure(refused) = registry.require(features::LEVEL_MIN).unwrap_err();
     assert!(refused.message().ends_with("b supports level 3"), "{refused}");
+    assert_eq!(registry.pinned_nodes(), [registry.members()[1].node]);
 
     // After a restart, the announcement is only replayed.
     registry.inner_mut().started_after = AT.index;
+    assert_eq!(registry.pinned_nodes(), []);
     assert_eq!(publish(&registry, &mut membership), features::LEVEL_MIN);
 }
 
