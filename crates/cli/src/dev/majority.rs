@@ -9,7 +9,10 @@ use super::{
     cluster::{ServerInfo, program_name},
     orders::DIAL_TIMEOUT,
 };
-use crate::{client::Connection, failure::Failure};
+use crate::{
+    client::{Connection, is_denial},
+    failure::Failure,
+};
 
 /// The name of each voter, and whether it responds.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,8 +32,12 @@ impl Voters {
     pub(super) async fn query(servers: &[ServerInfo]) -> Self {
         let mut members = None;
         let mut responding = Vec::new();
+        let mut reachable = Vec::new();
         for info in servers {
-            let Some((id, mut server)) = member_at(&info.endpoint).await else { continue };
+            let answer = member_at(&info.endpoint).await;
+            // With authentication enabled, a running server denies the request.
+            reachable.push((info.name.clone(), answer.as_ref().err().is_none_or(is_denial)));
+            let Ok((id, mut server)) = answer else { continue };
             responding.push(id);
             if members.is_none() {
                 let list =
@@ -38,9 +45,8 @@ impl Voters {
                 members = list.await.ok().and_then(Result::ok).map(|list| list.members);
             }
         }
-        let Some(members) = members else {
-            return Self(servers.iter().map(|info| (info.name.clone(), false)).collect());
-        };
+        // Without the member list, each server counts as a voter.
+        let Some(members) = members else { return Self(reachable) };
         let name = |urls: &[String]| {
             let info = servers.iter().find(|info| urls.contains(&info.peer_url));
             info.map(|info| info.name.clone())
@@ -93,14 +99,14 @@ impl fmt::Display for Shortage {
     }
 }
 
-/// Returns the ID of the member at `endpoint` and a connection to it, if it responds.
-async fn member_at(endpoint: &str) -> Option<(u64, Connection)> {
+/// Returns the ID of the member at `endpoint` and a connection to it.
+async fn member_at(endpoint: &str) -> Result<(u64, Connection), Failure> {
     let query = async {
         let mut server = super::connect(endpoint, DIAL_TIMEOUT).await?;
         let status = server.status(StatusRequest {}).await.map_err(Failure::new)?;
-        Ok::<_, Failure>((status.header.map_or(0, |header| header.member_id), server))
+        Ok((status.header.map_or(0, |header| header.member_id), server))
     };
-    time::timeout(DIAL_TIMEOUT, query).await.ok()?.ok()
+    time::timeout(DIAL_TIMEOUT, query).await.map_err(Failure::new)?
 }
 
 #[cfg(test)]

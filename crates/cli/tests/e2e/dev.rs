@@ -251,6 +251,32 @@ fn no_dev_command_causes_quorum_loss() {
 }
 
 #[test]
+fn the_quorum_check_counts_servers_that_require_authentication() {
+    let _shared = shared();
+    run(async {
+        let dir = directory();
+        let data_dir = dir.path().join("data");
+        let data_dir = data_dir.to_str().unwrap();
+        let base_port = free_base_port(3).to_string();
+        let args = ["--data-dir", data_dir, "--base-port", &base_port];
+        let dev = Dev::start(&dir.path().join("output"), &args);
+        dev.until_printed("ready;").await;
+        let base: u16 = base_port.parse().unwrap();
+        let endpoints = [0, 10, 20].map(|offset| format!("127.0.0.1:{}", base + offset));
+        done(&["user", "add", "root:secret", "--endpoints", &endpoints[0]]);
+        done(&["auth", "enable", "--endpoints", &endpoints[0]]);
+        for endpoint in &endpoints {
+            // A linearizable read makes the server apply the change.
+            assert!(refused(&["get", "k", "--endpoints", endpoint]).contains("user name is empty"));
+        }
+
+        done(&["dev", "kill", "n1", "--data-dir", data_dir]);
+        let told = refused(&["dev", "kill", "n2", "--data-dir", data_dir]);
+        assert!(told.contains("would leave 1 of 3 voters available"), "{told}");
+    });
+}
+
+#[test]
 fn servers_do_not_outlive_a_dev_that_is_killed() {
     let _shared = shared();
     run(async {
