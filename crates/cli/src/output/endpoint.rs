@@ -37,8 +37,7 @@ impl Output<'_> {
                     let Health { endpoint, health, took, error } = row;
                     [endpoint.clone(), health.to_string(), took.clone(), error.clone()]
                 };
-                let cells: Vec<_> = rows.iter().map(cells).collect();
-                table::draw(self.stdout, ["ENDPOINT", "HEALTH", "TOOK", "ERROR"], &cells)
+                self.rows(["ENDPOINT", "HEALTH", "TOOK", "ERROR"], rows.iter().map(cells))
             }
             Format::Fields => rows.iter().try_for_each(|row| {
                 let Health { endpoint, health, took, error } = row;
@@ -50,18 +49,11 @@ impl Output<'_> {
     }
 
     pub(crate) fn endpoint_status(&mut self, rows: &[(String, StatusResponse)]) -> io::Result<()> {
-        let cells = || {
-            rows.iter()
-                .map(|(endpoint, status)| in_etcdctls_order(text::status_cells(endpoint, status)))
-        };
         match self.format {
             Format::Protobuf => Err(no_protobuf()),
-            Format::Simple => {
-                cells().try_for_each(|cells| writeln!(self.stdout, "{}", cells.join(", ")))
-            }
-            Format::Table => {
-                let heading = in_etcdctls_order(table::STATUS);
-                table::draw(self.stdout, heading, &cells().collect::<Vec<_>>())
+            Format::Simple | Format::Table => {
+                let cells = rows.iter().map(text::status_cells).map(in_etcdctls_order);
+                self.rows(in_etcdctls_order(table::STATUS), cells)
             }
             Format::Json => self.status(rows),
             Format::Fields => {
@@ -100,14 +92,10 @@ impl Output<'_> {
         };
         match self.format {
             Format::Protobuf => Err(no_protobuf()),
-            Format::Simple => {
-                rows.iter().try_for_each(|row| writeln!(self.stdout, "{}", cells(row).join(", ")))
+            Format::Simple | Format::Table => {
+                self.rows(["ENDPOINT", "HASH", "HASH REVISION"], rows.iter().map(cells))
             }
             Format::Json => self.json(json::array(rows, json::hash)),
-            Format::Table => {
-                let cells: Vec<_> = rows.iter().map(cells).collect();
-                table::draw(self.stdout, ["ENDPOINT", "HASH", "HASH REVISION"], &cells)
-            }
             Format::Fields => rows.iter().try_for_each(|(endpoint, answer)| {
                 fields::header(self.stdout, answer.header.as_ref())?;
                 let HashKvResponse { hash, hash_revision, .. } = answer;

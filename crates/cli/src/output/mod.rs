@@ -90,6 +90,18 @@ impl Output<'_> {
         writeln!(self.stdout, "{json}")
     }
 
+    /// Prints a table. The simple format has only its rows, with commas between the cells.
+    fn rows<const N: usize>(
+        &mut self,
+        heading: [&str; N],
+        rows: impl IntoIterator<Item = [String; N]>,
+    ) -> io::Result<()> {
+        if self.format == Format::Table {
+            return table::draw(self.stdout, heading, &Vec::from_iter(rows));
+        }
+        rows.into_iter().try_for_each(|cells| writeln!(self.stdout, "{}", cells.join(", ")))
+    }
+
     pub(crate) fn put(&mut self, answer: &PutResponse) -> io::Result<()> {
         match self.format {
             Format::Simple => simple::put(self.stdout, answer, self.hex),
@@ -225,9 +237,10 @@ impl Output<'_> {
     /// Prints the status of each endpoint that responded.
     pub(crate) fn status(&mut self, rows: &[(String, StatusResponse)]) -> io::Result<()> {
         match self.format {
-            Format::Simple => simple::status(self.stdout, rows),
+            Format::Simple | Format::Table => {
+                self.rows(table::STATUS, rows.iter().map(text::status_cells))
+            }
             Format::Json => self.json(json::array(rows, json::status)),
-            Format::Table => table::status(self.stdout, rows),
             Format::Fields => fields::status(self.stdout, rows),
             Format::Protobuf => Err(no_protobuf()),
         }
@@ -247,9 +260,16 @@ impl Output<'_> {
     pub(crate) fn backup(&mut self, summary: &BackupSummary) -> io::Result<()> {
         let BackupSummary { hash, revision, total_keys, total_size, version, .. } = summary;
         match self.format {
-            Format::Simple => {
+            Format::Simple | Format::Table => {
                 let size = size(i64::try_from(*total_size).unwrap_or(i64::MAX));
-                writeln!(self.stdout, "{hash:x}, {revision}, {total_keys}, {size}, {version}")
+                let cells = [
+                    format!("{hash:x}"),
+                    revision.to_string(),
+                    total_keys.to_string(),
+                    size,
+                    version.clone(),
+                ];
+                self.rows(["HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE", "VERSION"], [cells])
             }
             Format::Json => json::line(
                 self.stdout,
@@ -261,7 +281,6 @@ impl Output<'_> {
                     "version": version,
                 }),
             ),
-            Format::Table => table::backup(self.stdout, summary),
             Format::Protobuf => Err(no_protobuf()),
             Format::Fields => {
                 writeln!(self.stdout, "\"Hash\" : {hash}\n\"Revision\" : {revision}")?;
@@ -274,14 +293,13 @@ impl Output<'_> {
     pub(crate) fn backup_hash(&mut self, hash: &BackupHash) -> io::Result<()> {
         let BackupHash { hash, hash_revision: revision, compact_revision: compact, .. } = hash;
         match self.format {
-            Format::Simple => writeln!(self.stdout, "{hash}, {revision}, {compact}"),
             Format::Json => writeln!(
                 self.stdout,
                 r#"{{"hash":{hash},"hashRevision":{revision},"compactRevision":{compact}}}"#
             ),
-            Format::Table => {
+            Format::Simple | Format::Table => {
                 let cells = [hash.to_string(), revision.to_string(), compact.to_string()];
-                table::draw(self.stdout, ["HASH", "HASH REVISION", "COMPACT REVISION"], &[cells])
+                self.rows(["HASH", "HASH REVISION", "COMPACT REVISION"], [cells])
             }
             Format::Fields => writeln!(
                 self.stdout,
@@ -306,9 +324,11 @@ impl Output<'_> {
         witnesses: &[WitnessStatus],
     ) -> io::Result<()> {
         match self.format {
-            Format::Simple => simple::members(self.stdout, answer, witnesses),
+            Format::Simple | Format::Table => {
+                let cells = |member| text::member_cells(member, witnesses);
+                self.rows(table::MEMBER, answer.members.iter().map(cells))
+            }
             Format::Json => self.json(json::members(answer, None, self.hex)),
-            Format::Table => table::members(self.stdout, answer, witnesses),
             Format::Fields => fields::members(self.stdout, answer),
             Format::Protobuf => self.protobuf(answer),
         }

@@ -5,13 +5,12 @@ use std::io::{self, Write};
 use kontiki_server::proto::{
     etcdserverpb::{
         AlarmResponse, DeleteRangeResponse, LeaseLeasesResponse, LeaseTimeToLiveResponse,
-        MemberListResponse, PutResponse, RangeResponse, StatusResponse, WatchResponse,
+        PutResponse, RangeResponse, WatchResponse,
     },
-    kontikipb::WitnessStatus,
     mvccpb::KeyValue,
 };
 
-use super::{event_name, text};
+use super::event_name;
 
 pub(super) fn put(out: &mut dyn Write, answer: &PutResponse, hex: bool) -> io::Result<()> {
     writeln!(out, "OK")?;
@@ -64,22 +63,6 @@ pub(super) fn lease_time_to_live(
 pub(super) fn leases(out: &mut dyn Write, answer: &LeaseLeasesResponse) -> io::Result<()> {
     writeln!(out, "found {} leases", answer.leases.len())?;
     answer.leases.iter().try_for_each(|lease| writeln!(out, "{:016x}", lease.id))
-}
-
-pub(super) fn status(out: &mut dyn Write, rows: &[(String, StatusResponse)]) -> io::Result<()> {
-    rows.iter().try_for_each(|(endpoint, status)| {
-        writeln!(out, "{}", text::status_cells(endpoint, status).join(", "))
-    })
-}
-
-pub(super) fn members(
-    out: &mut dyn Write,
-    answer: &MemberListResponse,
-    witnesses: &[WitnessStatus],
-) -> io::Result<()> {
-    answer.members.iter().try_for_each(|member| {
-        writeln!(out, "{}", text::member_cells(member, witnesses).join(", "))
-    })
 }
 
 /// Each line has a trailing space, because Go prints a protobuf message that way.

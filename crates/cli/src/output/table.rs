@@ -2,15 +2,9 @@
 
 use std::io::{self, Write};
 
-use kontiki_server::{
-    BackupSummary,
-    proto::{
-        etcdserverpb::{
-            DeleteRangeResponse, MemberListResponse, PutResponse, RangeResponse, StatusResponse,
-        },
-        kontikipb::WitnessStatus,
-        mvccpb::KeyValue,
-    },
+use kontiki_server::proto::{
+    etcdserverpb::{DeleteRangeResponse, PutResponse, RangeResponse},
+    mvccpb::KeyValue,
 };
 
 use super::text;
@@ -55,31 +49,8 @@ pub(super) const STATUS: [&str; 16] = [
     "DOWNGRADE ENABLED",
 ];
 
-pub(super) fn status(out: &mut dyn Write, rows: &[(String, StatusResponse)]) -> io::Result<()> {
-    let rows: Vec<_> =
-        rows.iter().map(|(endpoint, status)| text::status_cells(endpoint, status)).collect();
-    draw(out, STATUS, &rows)
-}
-
-pub(super) fn members(
-    out: &mut dyn Write,
-    answer: &MemberListResponse,
-    witnesses: &[WitnessStatus],
-) -> io::Result<()> {
-    let heading = ["ID", "STATUS", "NAME", "PEER ADDRS", "CLIENT ADDRS", "IS LEARNER"];
-    let rows: Vec<_> =
-        answer.members.iter().map(|member| text::member_cells(member, witnesses)).collect();
-    draw(out, heading, &rows)
-}
-
-pub(super) fn backup(out: &mut dyn Write, summary: &BackupSummary) -> io::Result<()> {
-    let BackupSummary { hash, revision, total_keys, total_size, version, .. } = summary;
-    let size = text::size(i64::try_from(*total_size).unwrap_or(i64::MAX));
-    let row = [format!("{hash:x}"), revision.to_string(), total_keys.to_string(), size];
-    let [hash, revision, keys, size] = row;
-    let heading = ["HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE", "VERSION"];
-    draw(out, heading, &[[hash, revision, keys, size, version.clone()]])
-}
+pub(super) const MEMBER: [&str; 6] =
+    ["ID", "STATUS", "NAME", "PEER ADDRS", "CLIENT ADDRS", "IS LEARNER"];
 
 fn pairs(out: &mut dyn Write, pairs: &[KeyValue]) -> io::Result<()> {
     let rows: Vec<_> = pairs

@@ -30,13 +30,13 @@ pub(crate) fn size(bytes: i64) -> String {
 /// The columns of a server's status. The ID is the server's own. The last six columns were added in
 /// etcdctl 3.6, which inserts them elsewhere. They come last here because scripts select columns by
 /// position.
-pub(super) fn status_cells(endpoint: &str, status: &StatusResponse) -> [String; 16] {
+pub(super) fn status_cells((endpoint, status): &(String, StatusResponse)) -> [String; 16] {
     let id = status.header.map_or(0, |header| header.member_id);
     let in_use = i128::from(status.db_size_in_use) * 100;
     let unused = in_use.checked_div(status.db_size.into()).map_or(0, |used| 100 - used);
     let downgrade = status.downgrade_info.as_ref();
     [
-        endpoint.to_owned(),
+        endpoint.clone(),
         format!("{id:x}"),
         status.version.clone(),
         size(status.db_size),
