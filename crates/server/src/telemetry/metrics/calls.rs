@@ -57,7 +57,7 @@ const TIMED: [&str; 4] = [
 const FRAME_HEADER_BYTES: u64 = 5;
 
 /// The metrics of each API method, by path. The set is fixed, which bounds label cardinality.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Methods(BTreeMap<String, Arc<Method>>);
 
 /// The metrics of one method.

@@ -12,7 +12,7 @@ use std::{
 use super::{calls::Methods, client_versions::ClientVersions, counter, gauge};
 
 /// Counters of one server.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Meters {
     pub(crate) methods: Methods,
     pub(crate) client_versions: ClientVersions,
@@ -64,22 +64,8 @@ impl Meters {
     pub(crate) fn new(api: &[(&'static str, &[&'static str])]) -> Self {
         Self {
             methods: Methods::new(api),
-            client_versions: ClientVersions::default(),
-            leader_changes: AtomicU64::new(0),
-            leader_since: Mutex::new(None),
-            proposals_pending: AtomicU64::new(0),
-            proposals_failed: AtomicU64::new(0),
-            reads_failed: AtomicU64::new(0),
-            reads_slow: AtomicU64::new(0),
-            ranges: AtomicU64::new(0),
-            events_sent: AtomicU64::new(0),
-            leases_renewed: AtomicU64::new(0),
-            leases_expired: AtomicU64::new(0),
-            healthy: AtomicU64::new(0),
-            unhealthy: AtomicU64::new(0),
             free_bytes: AtomicU64::new(u64::MAX), // not known yet
-            scrubbed_bytes: AtomicU64::new(0),
-            scrub_errors: AtomicU64::new(0),
+            ..Self::default()
         }
     }
 
