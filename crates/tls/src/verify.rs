@@ -110,6 +110,37 @@ fn verify_name(leaf: &CertificateDer<'_>, name: &ServerName<'_>) -> Result<(), E
     parsable(leaf, |leaf| verify_server_name(&ParsedCertificate::try_from(leaf)?, name))
 }
 
+/// The methods that the verifier traits of both sides have in common.
+macro_rules! signature_methods {
+    () => {
+        fn verify_tls12_signature(
+            &self,
+            message: &[u8],
+            cert: &CertificateDer<'_>,
+            signed: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, Error> {
+            parsable(cert, |cert| {
+                verify_tls12_signature(message, cert, signed, &ecdsa::algorithms())
+            })
+        }
+
+        fn verify_tls13_signature(
+            &self,
+            message: &[u8],
+            cert: &CertificateDer<'_>,
+            signed: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, Error> {
+            parsable(cert, |cert| {
+                verify_tls13_signature(message, cert, signed, &ecdsa::algorithms())
+            })
+        }
+
+        fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+            ecdsa::algorithms().supported_schemes()
+        }
+    };
+}
+
 impl ServerCertVerifier for ServerVerifier {
     fn verify_server_cert(
         &self,
@@ -128,27 +159,7 @@ impl ServerCertVerifier for ServerVerifier {
         Ok(ServerCertVerified::assertion())
     }
 
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        parsable(cert, |cert| verify_tls12_signature(message, cert, signed, &ecdsa::algorithms()))
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        parsable(cert, |cert| verify_tls13_signature(message, cert, signed, &ecdsa::algorithms()))
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        ecdsa::algorithms().supported_schemes()
-    }
+    signature_methods!();
 }
 
 impl ClientCertVerifier for ClientVerifier {
@@ -166,25 +177,5 @@ impl ClientCertVerifier for ClientVerifier {
         Ok(ClientCertVerified::assertion())
     }
 
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        parsable(cert, |cert| verify_tls12_signature(message, cert, signed, &ecdsa::algorithms()))
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        parsable(cert, |cert| verify_tls13_signature(message, cert, signed, &ecdsa::algorithms()))
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        ecdsa::algorithms().supported_schemes()
-    }
+    signature_methods!();
 }
