@@ -30,35 +30,6 @@ pub struct KnownPeers {
     removed: Stores,
 }
 
-/// The error returned when a peer connects with a different data directory than before.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "{node} reconnected with a different data directory (store {found:x}, expected {known:x}) and \
-     may have lost its votes; restore its original directory or replace it with a new member",
-    found = found.get(),
-    known = known.get()
-)]
-pub struct StoreChanged {
-    /// The peer's node ID.
-    pub node: NodeId,
-    /// The recorded store ID.
-    pub known: StoreId,
-    /// The store ID that the peer presented.
-    pub found: StoreId,
-}
-
-/// The reason a peer was rejected.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum PeerError {
-    /// The peer's data directory was wiped or replaced.
-    #[error(transparent)]
-    StoreChanged(#[from] StoreChanged),
-    /// The peer is new, and its store ID could not be persisted.
-    #[error("cannot record the peer's store ID: {0}")]
-    NotRemembered(#[from] LogError),
-}
-
 impl KnownPeers {
     /// Loads the `peers` and `removed-peers` files in `dir`. A missing file counts as empty.
     ///
@@ -73,25 +44,21 @@ impl KnownPeers {
         Ok(Self { disk, file, stores, removed_file, removed })
     }
 
-    /// Checks a peer's store ID against the recorded one. For a new peer, records the ID durably
-    /// before returning.
+    /// Returns the store ID that is recorded for a peer. For a new peer, first records `found`
+    /// durably. Any result other than `found` means that its data directory was wiped or replaced.
     ///
     /// # Errors
     ///
-    /// Returns [`PeerError::StoreChanged`] if the IDs differ, and [`PeerError::NotRemembered`] if
-    /// the file cannot be written.
-    pub fn check_or_remember(&mut self, node: NodeId, found: StoreId) -> Result<(), PeerError> {
-        match self.stores.get(&node) {
-            Some(&known) if known == found => Ok(()),
-            Some(&known) => Err(StoreChanged { node, known, found }.into()),
-            None => {
-                let mut stores = self.stores.clone();
-                stores.insert(node, found);
-                self.file.replace(&*self.disk, &encode(&stores)).map_err(LogError::from)?;
-                self.stores = stores;
-                Ok(())
-            }
+    /// Fails if the file cannot be written.
+    pub fn get_or_record(&mut self, node: NodeId, found: StoreId) -> Result<StoreId, LogError> {
+        if let Some(known) = self.store(node) {
+            return Ok(known);
         }
+        let mut stores = self.stores.clone();
+        stores.insert(node, found);
+        self.file.replace(&*self.disk, &encode(&stores))?;
+        self.stores = stores;
+        Ok(found)
     }
 
     /// Updates the record from a committed `membership`. `own` is the ID of the local node.

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use kontiki_log::{Receiving, SnapshotInfo, SnapshotReceiver};
+use kontiki_log::{Receiving, SnapshotReceiver};
 use kontiki_raft::{Bytes, EntryId};
 
 use crate::storage::{Reception, SnapshotOffer, SnapshotSink, SnapshotSource, SnapshotStore};
@@ -15,44 +15,34 @@ pub struct DirSnapshots(pub kontiki_log::Snapshots);
 impl SnapshotStore for DirSnapshots {
     fn source(&self, last: EntryId) -> io::Result<Box<dyn SnapshotSource>> {
         let source = self.0.source(last)?;
-        let offer = offer_of(source.info());
-        Ok(Box::new(Source { snapshots: self.0.clone(), source, offer }))
+        Ok(Box::new(Source { snapshots: self.0.clone(), source }))
     }
 
     fn receive(&self, offer: &SnapshotOffer) -> io::Result<Reception> {
-        let SnapshotOffer { meta, bytes, chunk_count, checksum } = offer.clone();
-        let info = SnapshotInfo { meta, bytes, chunk_count, checksum };
-        Ok(match self.0.receive(&info)? {
+        Ok(match self.0.receive(offer)? {
             Receiving::Here => Reception::Here,
             Receiving::Wanted(receiver) => Reception::Wanted(Box::new(Sink(receiver))),
         })
     }
 }
 
-fn offer_of(info: &SnapshotInfo) -> SnapshotOffer {
-    let SnapshotInfo { meta, bytes, chunk_count, checksum } = info.clone();
-    SnapshotOffer { meta, bytes, chunk_count, checksum }
-}
-
 #[derive(Debug)]
 struct Source {
     snapshots: kontiki_log::Snapshots,
     source: kontiki_log::SnapshotSource,
-    offer: SnapshotOffer,
 }
 
 impl SnapshotSource for Source {
     fn offer(&self) -> &SnapshotOffer {
-        &self.offer
+        self.source.info()
     }
 
     fn chunk(&mut self, number: u64) -> io::Result<Bytes> {
         self.source.chunk(number).map_err(|error| {
+            let at = self.offer().meta.last;
             // A corrupt file must not be offered repeatedly.
-            if let Err(error) = self.snapshots.verify(self.offer.meta.last) {
-                tracing::error!(
-                    at = %self.offer.meta.last, %error, "cannot send snapshot",
-                );
+            if let Err(error) = self.snapshots.verify(at) {
+                tracing::error!(%at, %error, "cannot send snapshot");
             }
             error.into()
         })

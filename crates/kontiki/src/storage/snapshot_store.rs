@@ -5,7 +5,10 @@
 
 use std::{fmt, io};
 
-use kontiki_raft::{Bytes, EntryId, NodeId, Session, SnapshotMeta, Term};
+/// The description of a snapshot that precedes its chunks.
+#[doc(inline)]
+pub use kontiki_log::SnapshotInfo as SnapshotOffer;
+use kontiki_raft::{Bytes, EntryId, NodeId, Session, Term};
 
 /// A node's snapshot storage. All methods may block.
 pub trait SnapshotStore: fmt::Debug + Send + Sync + 'static {
@@ -26,19 +29,6 @@ pub trait SnapshotStore: fmt::Debug + Send + Sync + 'static {
     ///
     /// Fails if the snapshot cannot be written.
     fn receive(&self, offer: &SnapshotOffer) -> io::Result<Reception>;
-}
-
-/// The description of a snapshot that precedes its chunks. Equal offers describe identical bytes.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SnapshotOffer {
-    /// The snapshot's last entry and membership.
-    pub meta: SnapshotMeta,
-    /// The total size of all chunks.
-    pub bytes: u64,
-    /// The number of chunks. Numbering starts at 0.
-    pub chunk_count: u64,
-    /// The CRC32C checksum of the entire snapshot.
-    pub checksum: u32,
 }
 
 /// A store's response to a snapshot offer.

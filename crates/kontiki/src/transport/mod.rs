@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use kontiki_log::{KnownPeers, PeerError, move_removed_peers};
+use kontiki_log::{KnownPeers, move_removed_peers};
 use kontiki_raft::{
     Body, Change, Entry, EntryId, Envelope, Extension, Membership, Message, NodeId, Proposal,
     Purpose, Session, SnapshotMeta, StoreId,
@@ -326,24 +326,20 @@ impl KnownStores {
     #[must_use]
     pub fn check(&self, id: NodeId, found: StoreId) -> StoreCheck {
         // An update that panicked has not changed the registry.
-        match &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner) {
-            Registry::File(peers) => match peers.check_or_remember(id, found) {
-                Ok(()) => StoreCheck::Same,
-                Err(PeerError::StoreChanged(changed)) => {
-                    StoreCheck::Changed { known: changed.known }
-                }
-                Err(error) => {
-                    tracing::error!(
-                        peer = %id, error = with_causes(&error),
-                        "cannot record peer in the known peers file"
-                    );
-                    StoreCheck::Unrecorded
-                }
-            },
-            Registry::Memory { stores, .. } => match *stores.entry(id).or_insert(found) {
-                known if known == found => StoreCheck::Same,
-                known => StoreCheck::Changed { known },
-            },
+        let known = match &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner) {
+            Registry::File(peers) => peers.get_or_record(id, found),
+            Registry::Memory { stores, .. } => Ok(*stores.entry(id).or_insert(found)),
+        };
+        match known {
+            Ok(known) if known == found => StoreCheck::Same,
+            Ok(known) => StoreCheck::Changed { known },
+            Err(error) => {
+                tracing::error!(
+                    peer = %id, error = with_causes(&error),
+                    "cannot record peer in the known peers file"
+                );
+                StoreCheck::Unrecorded
+            }
         }
     }
 }
@@ -507,8 +503,7 @@ impl Inbox {
     /// Reports that a connection to the peer failed or a message was dropped. This hint makes the
     /// protocol retransmit sooner.
     pub fn unreachable(&self, id: NodeId) {
-        // The node may have stopped.
-        drop(self.notices.send(Notice::Unreachable(id)));
+        self.notify(Notice::Unreachable(id));
     }
 
     /// Reports evidence that the peer's process has exited: all its connections closed and a new one
@@ -520,8 +515,7 @@ impl Inbox {
     /// deliver its remaining messages first.
     pub fn peer_exited(&self, id: NodeId) {
         if !self.isolation.is_on() {
-            // The node may have stopped.
-            drop(self.notices.send(Notice::Exited(id)));
+            self.notify(Notice::Exited(id));
         }
     }
 
@@ -531,7 +525,7 @@ impl Inbox {
     pub fn not_sent(&self, to: NodeId, message: Message) {
         if message.body.purpose() == Purpose::Propose {
             // A stopped node has already failed its requests.
-            drop(self.notices.send(Notice::NotSent(Envelope { to, message })));
+            self.notify(Notice::NotSent(Envelope { to, message }));
         }
     }
 
@@ -541,26 +535,22 @@ impl Inbox {
     /// node only on further evidence, and otherwise sets
     /// [`Status::disputed_peer`](crate::Status::disputed_peer). Any other fault stops the node at once.
     pub fn refused(&self, fault: Fault) {
-        // The node may have stopped already.
-        drop(self.notices.send(Notice::Refused(fault)));
+        self.notify(Notice::Refused(fault));
     }
 
     /// Stops the node on evidence that the transport has weighed.
     pub(crate) fn stop(&self, fault: Fault) {
-        // The node may have stopped already.
-        drop(self.notices.send(Notice::Fault(fault)));
+        self.notify(Notice::Fault(fault));
     }
 
     /// Stops the node because it is serving in the place of another.
     pub(crate) fn fenced(&self, cause: Fence) {
-        // The node may have stopped already.
-        drop(self.notices.send(Notice::Fenced(cause)));
+        self.notify(Notice::Fenced(cause));
     }
 
     /// Reports that `peer` has this cluster's ID but another history.
     pub(crate) fn disputed(&self, peer: NodeId) {
-        // The node may have stopped.
-        drop(self.notices.send(Notice::Disputed(peer)));
+        self.notify(Notice::Disputed(peer));
     }
 
     /// Proposes the change, and returns the committed membership.
@@ -569,7 +559,7 @@ impl Inbox {
         enrollment: Enrollment,
     ) -> Result<Arc<Membership>, ProposeError> {
         let (reply, response) = oneshot::channel();
-        drop(self.notices.send(Notice::Enroll(enrollment, reply)));
+        self.notify(Notice::Enroll(enrollment, reply));
         response.await.unwrap_or(Err(ProposeError::Stopped(Fault::Shutdown)))
     }
 
@@ -577,44 +567,43 @@ impl Inbox {
     /// [`Local::snapshots`].
     pub fn snapshot_received(&self, from: NodeId, meta: SnapshotMeta) {
         // A stopped node finds the snapshot when it restarts.
-        drop(self.notices.send(Notice::SnapshotReceived { from, meta }));
+        self.notify(Notice::SnapshotReceived { from, meta });
     }
 
     /// Reports the end of a snapshot transfer. `sent` is the snapshot's last entry if the peer has
     /// stored it durably, and `None` otherwise.
     pub fn snapshot_sent(&self, to: NodeId, session: Session, sent: Option<EntryId>) {
-        // The node may have stopped.
-        drop(self.notices.send(Notice::SnapshotSent { to, session, sent }));
+        self.notify(Notice::SnapshotSent { to, session, sent });
     }
 
     /// Reports that `peer` cannot write the snapshot, before the end of its transfer is reported. The
     /// node may then send a newer one, which is smaller if data has been deleted.
     pub fn snapshot_refused(&self, peer: NodeId) {
-        // The node may have stopped.
-        drop(self.notices.send(Notice::SnapshotRefused(peer)));
+        self.notify(Notice::SnapshotRefused(peer));
     }
 
     /// Delivers the state hashes that a peer sent with [`Links::tell_hashes`].
     pub fn hashes(&self, from: NodeId, hashes: Vec<AppliedHash>) {
         if !self.isolation.is_on() {
-            // The node may have stopped.
-            drop(self.notices.send(Notice::Hashes { from, hashes }));
+            self.notify(Notice::Hashes { from, hashes });
         }
     }
 
     /// Delivers an extension that a peer sent with [`Links::send_extension`].
     pub fn extension(&self, from: NodeId, extension: Extension) {
         if !self.isolation.is_on() {
-            // The node may have stopped.
-            drop(self.notices.send(Notice::Extension { from, extension }));
+            self.notify(Notice::Extension { from, extension });
         }
     }
 
     /// Reports a peer's store ID. Call this for each new connection until the membership records
     /// the ID.
     pub fn peer_store(&self, id: NodeId, store: StoreId) {
-        // The node may have stopped.
-        drop(self.notices.send(Notice::PeerStore { id, store }));
+        self.notify(Notice::PeerStore { id, store });
+    }
+
+    fn notify(&self, notice: Notice) {
+        drop(self.notices.send(notice)); // the node may have stopped
     }
 }
 

@@ -178,7 +178,7 @@ fn write(dir: &Path) -> [Vec<u8>; 2] {
     log.record_end().expect("no I/O error");
 
     let mut peers = KnownPeers::open(Arc::new(RealDisk), dir).expect("open an empty directory");
-    peers.check_or_remember(NodeId(2), StoreId(0x5702)).expect("no I/O error");
+    peers.get_or_record(NodeId(2), StoreId(0x5702)).expect("no I/O error");
     [first, second]
 }
 

@@ -8,9 +8,7 @@ use std::{
 };
 
 use kontiki_disk::{Disk as _, RealDisk};
-use kontiki_log::{
-    IdentityRequest, KnownPeers, Log, LogError, LogOptions, Opened, PeerError, Snapshots,
-};
+use kontiki_log::{IdentityRequest, KnownPeers, Log, LogError, LogOptions, Opened, Snapshots};
 use kontiki_raft::{
     Bytes, Entry, EntryId, HardState, Index, Membership, NodeId, Payload, SnapshotMeta, StoreId,
     Term, WriteBatch,
@@ -176,14 +174,13 @@ fn a_wiped_peer_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let open = || KnownPeers::open(Arc::new(RealDisk), dir.path()).unwrap();
     let mut peers = open();
-    peers.check_or_remember(NodeId(2), StoreId(22)).unwrap();
-    peers.check_or_remember(NodeId(3), StoreId(33)).unwrap();
-    peers.check_or_remember(NodeId(2), StoreId(22)).unwrap();
+    assert_eq!(peers.get_or_record(NodeId(2), StoreId(22)).unwrap(), StoreId(22));
+    assert_eq!(peers.get_or_record(NodeId(3), StoreId(33)).unwrap(), StoreId(33));
+    assert_eq!(peers.get_or_record(NodeId(2), StoreId(22)).unwrap(), StoreId(22));
 
     let mut peers = open();
-    peers.check_or_remember(NodeId(2), StoreId(22)).unwrap();
-    let error = peers.check_or_remember(NodeId(3), StoreId(44)).unwrap_err();
-    assert!(matches!(error, PeerError::StoreChanged(changed) if changed.known == StoreId(33)));
+    assert_eq!(peers.get_or_record(NodeId(2), StoreId(22)).unwrap(), StoreId(22));
+    assert_eq!(peers.get_or_record(NodeId(3), StoreId(44)).unwrap(), StoreId(33));
 }
 
 /// The record must not become empty while the node has peers. With a corrupt log, the node would
@@ -195,8 +192,8 @@ fn a_removed_peer_is_dropped() {
     let own = NodeId(1);
     let mut membership = Membership::of_voters([(own, "a"), (NodeId(2), "b"), (NodeId(3), "c")]);
     let mut peers = open();
-    peers.check_or_remember(NodeId(2), StoreId(22)).unwrap();
-    peers.check_or_remember(NodeId(4), StoreId(44)).unwrap(); // it has just been added
+    peers.get_or_record(NodeId(2), StoreId(22)).unwrap();
+    peers.get_or_record(NodeId(4), StoreId(44)).unwrap(); // it has just been added
 
     membership.members.retain(|member| member.id != NodeId(2));
     peers.follow(own, &membership).unwrap();

@@ -251,7 +251,7 @@ fn directory_entries_survive_a_crash() {
         assert_eq!(reopen(&disk).last(), EntryId::new(12, 1));
 
         let mut peers = KnownPeers::open(Arc::new(disk.clone()), Path::new(DIR)).unwrap();
-        peers.check_or_remember(NodeId(2), StoreId(22)).unwrap();
+        peers.get_or_record(NodeId(2), StoreId(22)).unwrap();
         disk.crash(seed);
         let peers = KnownPeers::open(Arc::new(disk.clone()), Path::new(DIR)).unwrap();
         assert_eq!(peers.store(NodeId(2)), Some(StoreId(22)));

@@ -26,7 +26,7 @@ fn surviving_node() -> SimDisk {
     log.sync().expect("no fault is injected");
     let mut peers =
         KnownPeers::open(Arc::new(disk.clone()), Path::new(DIR)).expect("no fault is injected");
-    peers.check_or_remember(NodeId(2), StoreId(22)).expect("no fault is injected");
+    peers.get_or_record(NodeId(2), StoreId(22)).expect("no fault is injected");
     drop(log);
     disk.kill();
     disk
