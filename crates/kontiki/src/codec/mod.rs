@@ -554,7 +554,7 @@ impl Reader {
 
     /// Decodes a count-prefixed list. Each item takes at least one byte, so a count that exceeds
     /// the remaining input is rejected before allocating.
-    fn list<T>(
+    pub(crate) fn list<T>(
         &mut self,
         mut item: impl FnMut(&mut Self) -> Result<T, DecodeError>,
     ) -> Result<Vec<T>, DecodeError> {

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use kontiki_log::shared::{GroupId, HostId};
 
-use super::wire::text;
 use crate::{
     codec::{DecodeError, Reader, put, put_bytes},
     multi::{GroupError, Placement},
@@ -83,7 +82,7 @@ impl Question {
     pub(super) fn decode(reader: &mut Reader) -> Result<Option<Self>, DecodeError> {
         Ok(Some(match reader.number()? {
             1 => Self::Locate(GroupId(reader.number()?)),
-            2 => Self::Replace { lost: host(reader)?, kinds: list(reader, text)? },
+            2 => Self::Replace { lost: host(reader)?, kinds: reader.list(Reader::text)? },
             3 => Self::Forget { host: host(reader)?, is_confirmed: reader.number()? != 0 },
             _ => return Ok(None),
         }))
@@ -117,20 +116,20 @@ impl Answer {
 
     /// Returns `None` for a finding of a later version.
     pub(super) fn decode(reader: &mut Reader) -> Result<Option<Self>, DecodeError> {
-        let peers = list(reader, host)?;
+        let peers = reader.list(host)?;
         let finding = match reader.number()? {
             0 => Finding::Nothing,
             1 => Finding::InProgress,
             2 => Finding::Placed(Placement {
-                voters: list(reader, host)?,
-                learners: list(reader, host)?,
-                leader: list(reader, host)?.pop(),
-                witnesses: list(reader, host)?,
+                voters: reader.list(host)?,
+                learners: reader.list(host)?,
+                leader: reader.list(host)?.pop(),
+                witnesses: reader.list(host)?,
             }),
             3 => Finding::Deleted,
             4 => Finding::NoQuorum(GroupId(reader.number()?)),
             5 => Finding::AlreadyPlaced(GroupId(reader.number()?), host(reader)?),
-            6 => Finding::UnknownKind(text(reader)?),
+            6 => Finding::UnknownKind(reader.text()?),
             7 => Finding::Running,
             8 => Finding::Opening(GroupId(reader.number()?)),
             9 => Finding::Waiting(GroupId(reader.number()?), reader.number()?),
@@ -151,12 +150,4 @@ fn put_hosts(buf: &mut Vec<u8>, hosts: &[HostId]) {
 
 fn host(reader: &mut Reader) -> Result<HostId, DecodeError> {
     reader.number().map(HostId)
-}
-
-/// Each element takes at least one byte, so a wrong count fails without a large allocation.
-fn list<T>(
-    reader: &mut Reader,
-    element: fn(&mut Reader) -> Result<T, DecodeError>,
-) -> Result<Vec<T>, DecodeError> {
-    (0..reader.number()?).map(|_| element(reader)).collect()
 }

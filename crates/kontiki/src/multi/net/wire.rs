@@ -258,15 +258,15 @@ impl Item {
                 Self::Heartbeat(Heartbeat {
                     is_stalled: flags & IS_STALLED != 0,
                     accepts_quiescence: flags & ACCEPTS_QUIESCENCE != 0,
-                    address: text(&mut reader)?,
+                    address: reader.text()?,
                     load: load(&mut reader)?,
                 })
             }
-            tag::ADDRESS => Self::Address(HostId(reader.number()?), text(&mut reader)?),
+            tag::ADDRESS => Self::Address(HostId(reader.number()?), reader.text()?),
             tag::WRONG_STORE => Self::WrongStore(StoreId(fixed(&mut reader)?)),
             tag::QUERY => {
                 let (id, group) = (fixed(&mut reader)?, GroupId(reader.number()?));
-                Self::Query { id, group, kind: text(&mut reader)? }
+                Self::Query { id, group, kind: reader.text()? }
             }
             tag::QUERY_RESPONSE => {
                 let id = fixed(&mut reader)?;
@@ -352,7 +352,7 @@ impl GroupMessage {
             tag::WAKE_ACK => Self::WakeAck(reader.number()?),
             tag::MISSING => Self::Missing,
             tag::CREATE => {
-                let (kind, genesis) = (text(&mut reader)?, Arc::new(reader.membership()?));
+                let (kind, genesis) = (reader.text()?, Arc::new(reader.membership()?));
                 Self::Create(Invitation { kind, genesis, store: StoreId(fixed(&mut reader)?) })
             }
             tag::PROBE => Self::Probe,
@@ -408,10 +408,6 @@ fn put_fixed(buf: &mut Vec<u8>, number: u64) {
 
 fn fixed(reader: &mut Reader) -> Result<u64, DecodeError> {
     reader.array().map(u64::from_le_bytes)
-}
-
-pub(crate) fn text(reader: &mut Reader) -> Result<Arc<str>, DecodeError> {
-    std::str::from_utf8(&reader.bytes()?).map(Arc::from).map_err(|_| DecodeError::Range)
 }
 
 fn load(reader: &mut Reader) -> Result<Load, DecodeError> {

@@ -390,7 +390,7 @@ async fn welcome(
             tracing::info!(
                 %address, result, "a node without data has asked for its identity",
             );
-            handshake::introduce(stream, &introduction).await?;
+            handshake::send(stream, &introduction.encode()).await?;
             return Ok(Handshake::Served);
         }
     };
@@ -402,11 +402,11 @@ async fn welcome(
         Ok((accepted, registration)) => {
             let lineage = shared.guard.record().lineage.id;
             let welcome = Welcome { store: shared.local.store, level: handshake::LEVEL, lineage };
-            handshake::answer(stream, &Reply::Welcome(welcome)).await?;
+            handshake::send(stream, &Reply::Welcome(welcome).encode()).await?;
             Ok(Handshake::Peer(accepted, registration))
         }
         Err(refusal) => {
-            handshake::answer(stream, &Reply::Refused(refusal.clone())).await?;
+            handshake::send(stream, &Reply::Refused(refusal.clone()).encode()).await?;
             Err(HandshakeError::Refused(refusal))
         }
     }

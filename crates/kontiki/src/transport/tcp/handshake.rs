@@ -8,7 +8,6 @@
 use std::{fmt, io, sync::Arc};
 
 use bytes::{Bytes, BytesMut};
-use kontiki_log::{decode_membership, encode_membership};
 use kontiki_raft::{Membership, NodeId, StoreId};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
@@ -18,7 +17,7 @@ use crate::{
     codec::{
         DecodeError, Reader,
         frame::{FrameError, put_frame, take_frame},
-        put, put_bytes,
+        put, put_bytes, put_membership,
     },
     node_logic::lifecycle::{admission::Greeting, lineage::Conflict},
     transport::Lane,
@@ -187,7 +186,7 @@ pub(crate) async fn greet<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    write_handshake(stream, |buf| hello.encode(buf)).await?;
+    send(stream, &hello.encode()).await?;
     match Reply::decode(read_handshake(stream, received, HANDSHAKE_BYTES_MAX).await?)? {
         Reply::Welcome(welcome) => Ok(welcome),
         Reply::Refused(refusal) => Err(HandshakeError::Refused(refusal)),
@@ -222,25 +221,9 @@ where
 {
     let word = read_handshake(stream, received, HANDSHAKE_BYTES_MAX).await;
     if let Err(HandshakeError::Version { .. }) = &word {
-        write_handshake(stream, put_version).await?;
+        send(stream, &[]).await?;
     }
     Ok(HandshakeRequest::decode(word?)?)
-}
-
-/// Replies to a hello.
-pub(crate) async fn answer<S>(stream: &mut S, reply: &Reply) -> io::Result<()>
-where
-    S: AsyncWrite + Unpin,
-{
-    write_handshake(stream, |buf| reply.encode(buf)).await
-}
-
-/// Replies to a discovery request.
-pub(crate) async fn introduce<S>(stream: &mut S, introduction: &Introduction) -> io::Result<()>
-where
-    S: AsyncWrite + Unpin,
-{
-    write_handshake(stream, |buf| introduction.encode(buf)).await
 }
 
 /// Sends an encoded request or response.
@@ -248,19 +231,8 @@ pub(crate) async fn send<S>(stream: &mut S, message: &[u8]) -> io::Result<()>
 where
     S: AsyncWrite + Unpin,
 {
-    write_handshake(stream, |buf| {
-        put_version(buf);
-        buf.extend_from_slice(message);
-    })
-    .await
-}
-
-async fn write_handshake<S>(stream: &mut S, encode: impl FnOnce(&mut Vec<u8>)) -> io::Result<()>
-where
-    S: AsyncWrite + Unpin,
-{
     let mut out = Vec::with_capacity(HANDSHAKE_BYTES_MAX);
-    put_frame(&mut out, encode);
+    put_frame(&mut out, |buf| buf.extend([&MAGIC[..], &[VERSION], message].concat()));
     stream.write_all(&out).await?;
     stream.flush().await
 }
@@ -295,11 +267,6 @@ fn check_preamble(payload: Bytes) -> Result<Reader, HandshakeError> {
     }
 }
 
-fn put_version(buf: &mut Vec<u8>) {
-    buf.extend_from_slice(&MAGIC);
-    buf.push(VERSION);
-}
-
 const HELLO: u8 = 0;
 const WHO_AM_I: u8 = 1;
 
@@ -321,13 +288,12 @@ impl Hello {
         Greeting { cluster, from, to, incarnation }
     }
 
-    fn encode(&self, buf: &mut Vec<u8>) {
-        put_version(buf);
-        buf.push(HELLO);
+    fn encode(&self) -> Vec<u8> {
+        let mut buf = vec![HELLO];
         for number in
             [self.cluster, self.from.get(), self.to.get(), self.store.get(), self.incarnation]
         {
-            put(buf, number);
+            put(&mut buf, number);
         }
         buf.push(match self.channel {
             Channel::Messages(Lane::Control) => 0,
@@ -335,7 +301,8 @@ impl Hello {
             Channel::Snapshot => 2,
             Channel::Fetch => 3,
         });
-        put_address(buf, &self.listen);
+        put_address(&mut buf, &self.listen);
+        buf
     }
 
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
@@ -381,27 +348,26 @@ impl Introduction {
         }
     }
 
-    fn encode(&self, buf: &mut Vec<u8>) {
-        put_version(buf);
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let mut buf = Vec::new();
         match self {
             Self::Member { cluster, id, membership } => {
                 buf.push(0);
-                put(buf, *cluster);
-                put(buf, id.get());
-                let mut encoded = Vec::new();
-                encode_membership(membership, &mut encoded);
-                put_bytes(buf, &encoded);
+                put(&mut buf, *cluster);
+                put(&mut buf, id.get());
+                put_membership(&mut buf, membership);
             }
             Self::Unknown { cluster } => {
                 buf.push(1);
-                put(buf, *cluster);
+                put(&mut buf, *cluster);
             }
             Self::Bound { cluster, id } => {
                 buf.push(2);
-                put(buf, *cluster);
-                put(buf, id.get());
+                put(&mut buf, *cluster);
+                put(&mut buf, id.get());
             }
         }
+        buf
     }
 
     pub(super) fn decode(mut reader: Reader) -> Result<Self, DecodeError> {
@@ -410,9 +376,7 @@ impl Introduction {
         let introduction = match tag {
             0 => {
                 let id = NodeId(reader.number()?);
-                let membership =
-                    decode_membership(&reader.bytes()?).ok_or(DecodeError::Membership)?;
-                Self::Member { cluster, id, membership: Arc::new(membership) }
+                Self::Member { cluster, id, membership: Arc::new(reader.membership()?) }
             }
             1 => Self::Unknown { cluster },
             2 => Self::Bound { cluster, id: NodeId(reader.number()?) },
@@ -424,8 +388,7 @@ impl Introduction {
 }
 
 impl Reply {
-    fn encode(&self, buf: &mut Vec<u8>) {
-        put_version(buf);
+    pub(super) fn encode(&self) -> Vec<u8> {
         let (tag, numbers): (u8, [u64; 3]) = match *self {
             Self::Welcome(Welcome { store, level, lineage }) => {
                 (0, [store.get(), level, lineage.unwrap_or(0)])
@@ -443,8 +406,9 @@ impl Reply {
                 Refusal::TooManyNonMembers { id } => (8, [id.get(), 0, 0]),
             },
         };
-        buf.push(tag);
-        numbers.into_iter().for_each(|number| put(buf, number));
+        let mut buf = vec![tag];
+        numbers.into_iter().for_each(|number| put(&mut buf, number));
+        buf
     }
 
     fn decode(mut reader: Reader) -> Result<Self, DecodeError> {
@@ -506,7 +470,7 @@ mod tests {
         let (mut dialer, mut acceptor) = tokio::io::duplex(1024);
         let serve = async {
             let incoming = listen(&mut acceptor, &mut BytesMut::new()).await.unwrap();
-            answer(&mut acceptor, reply).await.unwrap();
+            send(&mut acceptor, &reply.encode()).await.unwrap();
             incoming
         };
         let mut received = BytesMut::new();
@@ -532,7 +496,7 @@ mod tests {
             let (mut dialer, mut acceptor) = tokio::io::duplex(1024);
             let serve = async {
                 let incoming = listen(&mut acceptor, &mut BytesMut::new()).await.unwrap();
-                introduce(&mut acceptor, &reported).await.unwrap();
+                send(&mut acceptor, &reported.encode()).await.unwrap();
                 incoming
             };
             let request = who_am_i("here:1");
@@ -546,23 +510,19 @@ mod tests {
     #[test]
     fn corrupt_handshake_messages_are_rejected() {
         for channel in [Channel::Messages(Lane::Control), Channel::Snapshot] {
-            damage(
-                |buf| hello(channel).encode(buf),
-                |reader| HandshakeRequest::decode(reader).is_ok(),
-            );
+            damage(&hello(channel).encode(), |reader| HandshakeRequest::decode(reader).is_ok());
         }
         let membership = Arc::new(Membership::of_voters([(NodeId(1), "a"), (NodeId(2), "b")]));
         for reported in [
             Introduction::Member { cluster: 5, id: NodeId(2), membership },
             Introduction::Bound { cluster: 5, id: NodeId(2) },
         ] {
-            damage(|buf| reported.encode(buf), |reader| Introduction::decode(reader).is_ok());
+            damage(&reported.encode(), |reader| Introduction::decode(reader).is_ok());
         }
     }
 
-    fn damage(encode: impl Fn(&mut Vec<u8>), is_word: impl Fn(Reader) -> bool) {
-        let mut word = Vec::new();
-        encode(&mut word);
+    fn damage(message: &[u8], is_word: impl Fn(Reader) -> bool) {
+        let word = [&MAGIC[..], &[VERSION], message].concat();
         let is_word =
             |bytes: &[u8]| check_preamble(Bytes::copy_from_slice(bytes)).is_ok_and(&is_word);
         assert!(is_word(&word));
@@ -601,12 +561,12 @@ mod tests {
     #[tokio::test]
     async fn a_version_mismatch_is_reported_on_both_sides() {
         let (mut dialer, mut acceptor) = tokio::io::duplex(1024);
-        write_handshake(&mut dialer, |buf| {
+        let mut frame = Vec::new();
+        put_frame(&mut frame, |buf| {
             buf.extend_from_slice(&MAGIC);
             buf.extend_from_slice(b"\x09whatever version nine says");
-        })
-        .await
-        .unwrap();
+        });
+        dialer.write_all(&frame).await.unwrap();
         let incoming = listen(&mut acceptor, &mut BytesMut::new()).await;
         assert!(matches!(incoming, Err(HandshakeError::Version { theirs: 9 })), "{incoming:?}");
 

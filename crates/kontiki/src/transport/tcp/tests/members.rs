@@ -223,7 +223,7 @@ async fn a_stranger_at_a_former_address_receives_no_claim() {
         match handshake::listen(&mut stream, &mut bytes::BytesMut::new()).await {
             Ok(HandshakeRequest::Hello(_)) => {
                 let reply = handshake::Reply::Refused(refusal.clone());
-                drop(handshake::answer(&mut stream, &reply).await);
+                drop(handshake::send(&mut stream, &reply.encode()).await);
             }
             _ => claims += 1,
         }
@@ -338,7 +338,7 @@ async fn discovery_detects_wiped_members_and_wrong_peer_lists() {
         let (mut stream, _) = other.0.accept().await.unwrap();
         handshake::listen(&mut stream, &mut bytes::BytesMut::new()).await.unwrap();
         let unknown = handshake::Introduction::Unknown { cluster: 5 };
-        handshake::introduce(&mut stream, &unknown).await.unwrap();
+        handshake::send(&mut stream, &unknown.encode()).await.unwrap();
     };
     let peers = [subject.address.clone(), other_address];
     let (told, ()) = tokio::join!(discover(&peers, "n4:1", WAIT_LIMIT), answer);

@@ -262,7 +262,7 @@ impl Peer {
             let (mut stream, _) = timeout(WAIT_LIMIT, self.0.accept()).await.unwrap().unwrap();
             let heard = handshake::listen(&mut stream, &mut bytes::BytesMut::new()).await;
             let Ok(HandshakeRequest::Hello(hello)) = heard else { continue };
-            handshake::answer(&mut stream, reply).await.unwrap();
+            handshake::send(&mut stream, &reply.encode()).await.unwrap();
             if hello.channel == channel {
                 return (stream, hello);
             }
@@ -491,7 +491,7 @@ async fn control_messages_fall_back_to_the_append_lane() {
             Ok(HandshakeRequest::Hello(hello))
                 if hello.channel == Channel::Messages(Lane::Append) =>
             {
-                handshake::answer(&mut stream, &WELCOME).await.unwrap();
+                handshake::send(&mut stream, &WELCOME.encode()).await.unwrap();
                 break stream;
             }
             _ => unanswered.push(stream),
