@@ -70,7 +70,7 @@ async fn discovery_rejects_a_node_that_is_not_on_the_allowlist() {
     let _node = cluster.builder(1).tls(excluded).start().await.unwrap();
     let (peers, own) = ([cluster.members[0].1.clone()], ["127.0.0.1:1".to_owned()]);
     eventually("discovery reports the allowlist", || async {
-        let found = Discovered::by_any_with_tls(&peers, &own, Duration::ZERO, &allowed).await;
+        let found = Discovered::by_any(&peers, &own, Duration::ZERO, Some(&allowed)).await;
         found.unwrap_err().to_string().contains("any allowed hostname").then_some(())
     })
     .await;

@@ -279,10 +279,7 @@ pub(super) async fn discover(
     time_limit: Duration,
     tls: Option<&Tls>,
 ) -> Result<(Discovered, String), DiscoverError> {
-    match tls {
-        Some(tls) => Discovered::by_any_with_tls(others, own, time_limit, tls).await,
-        None => Discovered::by_any(others, own, time_limit).await,
-    }
+    Discovered::by_any(others, own, time_limit, tls).await
 }
 
 async fn join(

@@ -59,24 +59,8 @@ impl Discovered {
     }
 
     /// Like [`discover`], for a node that may be registered under any of several addresses, such as
-    /// its DNS name or its IP address. Also returns the address that matched.
-    ///
-    /// # Errors
-    ///
-    /// See [`discover`].
-    ///
-    /// # Cancel safety
-    ///
-    /// This method is cancel safe.
-    pub async fn by_any(
-        peers: &[String],
-        own_addresses: &[String],
-        patience: Duration,
-    ) -> Result<(Self, String), DiscoverError> {
-        discover_any(peers, own_addresses, patience, &Connector::default()).await
-    }
-
-    /// Like [`by_any`](Self::by_any), over TLS.
+    /// its DNS name or its IP address. Also returns the address that matched. Connects in plaintext
+    /// unless `tls` is given.
     ///
     /// # Errors
     ///
@@ -86,14 +70,13 @@ impl Discovered {
     ///
     /// This method is cancel safe.
     #[cfg(feature = "tls")]
-    pub async fn by_any_with_tls(
+    pub async fn by_any(
         peers: &[String],
         own_addresses: &[String],
         patience: Duration,
-        tls: &kontiki_tls::Tls,
+        tls: Option<&kontiki_tls::Tls>,
     ) -> Result<(Self, String), DiscoverError> {
-        let connector = Connector::with_tls(Some(tls));
-        discover_any(peers, own_addresses, patience, &connector).await
+        discover_any(peers, own_addresses, patience, &Connector::with_tls(tls)).await
     }
 
     /// Asks `peers` once whether the node may start as `founder` among the initial `voters`.

@@ -50,7 +50,9 @@ impl Origin {
 ///
 /// Fails if the server does not respond.
 pub async fn has_member_at(server: SocketAddr, address: &str) -> Result<bool, DiscoverError> {
-    match Discovered::by_any(&[server.to_string()], &[address.to_owned()], Duration::ZERO).await {
+    match Discovered::by_any(&[server.to_string()], &[address.to_owned()], Duration::ZERO, None)
+        .await
+    {
         Ok(_) | Err(DiscoverError::Bound { .. }) => Ok(true),
         Err(DiscoverError::NotAMember { .. }) => Ok(false),
         Err(error) => Err(error),
