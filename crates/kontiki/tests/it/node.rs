@@ -18,8 +18,6 @@ use crate::support::List;
 
 const SETTINGS: NodeSettings = NodeSettings {
     request_timeout: Duration::from_secs(5),
-    transfer_timeout: Duration::from_secs(1),
-    reads_max: 1,
     can_save: true,
     snapshot_after_bytes: u64::MAX,
 };
@@ -40,7 +38,9 @@ impl SingleNode {
             is_pristine: true,
             ..Recovered::default()
         };
-        let core = RaftCore::new(Config::new(NodeId(1), 7), recovered, now).unwrap();
+        let mut config = Config::new(NodeId(1), 7);
+        config.pending_reads_max = 1;
+        let core = RaftCore::new(config, recovered, now).unwrap();
         let position =
             Position { applied: EntryId::ZERO, membership: Some(membership), has_state: true };
         let start = Start { position, is_in_memory: true, newest: None };

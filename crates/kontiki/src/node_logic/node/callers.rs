@@ -248,7 +248,7 @@ impl<S: StateMachine, W> Node<S, W> {
     /// Queues a read for the state machine, or rejects it if the queue is full.
     pub(super) fn submit_read(&mut self, serve: ReadFn<S>) {
         let waiting = Arc::strong_count(&self.callers.queued_reads) - 1;
-        if self.settings.reads_max <= waiting {
+        if self.core.config().pending_reads_max <= waiting {
             return serve(Err(ReadError::Rejected(Rejection::Busy)));
         }
         let permit = Arc::clone(&self.callers.queued_reads);

@@ -57,10 +57,6 @@ use crate::{
 pub struct NodeSettings {
     /// The request timeout.
     pub request_timeout: Duration,
-    /// The leadership transfer timeout.
-    pub transfer_timeout: Duration,
-    /// The maximum number of reads queued for the state machine.
-    pub reads_max: usize,
     /// Whether snapshot storage is available.
     pub can_save: bool,
     /// Bytes of applied log that trigger a snapshot of an in-memory state machine.

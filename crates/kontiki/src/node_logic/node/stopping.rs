@@ -43,7 +43,7 @@ impl<S: StateMachine, W> Node<S, W> {
         }
         let must_wait = must_transfer || self.core.is_apply_ahead();
         self.stopping.stop_at =
-            Some(if must_wait { now + self.settings.transfer_timeout } else { now });
+            Some(if must_wait { now + self.core.config().election_timeout } else { now });
     }
 
     /// Stops the node immediately. Only the first fault is reported.

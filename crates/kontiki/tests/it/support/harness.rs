@@ -369,8 +369,6 @@ impl TestNode {
 fn start(config: &Config, recovered: Recovered, now: Timestamp) -> Node<Echo, ()> {
     let settings = NodeSettings {
         request_timeout: 60 * ELECTION_TIMEOUT,
-        transfer_timeout: ELECTION_TIMEOUT,
-        reads_max: config.pending_reads_max,
         can_save: false,
         snapshot_after_bytes: u64::MAX,
     };
