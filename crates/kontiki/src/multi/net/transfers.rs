@@ -32,7 +32,7 @@ use crate::{
         DirSnapshots,
         transfer::{
             IncomingTransfer, Offered, OutgoingTransfer, Refusal, SinkJob, TransferError,
-            last_frame, take_message,
+            chunk_frame, last_frame, take_message,
         },
     },
     runtime::mailbox::Mailbox,
@@ -344,7 +344,7 @@ impl Transfers {
         let mut source = transfer.source.take().expect("no other chunk is being read");
         let files = transfer.files.clone();
         self.run(&files, move |_| {
-            let frame = source.chunk(number).map(|it| OutgoingTransfer::chunk_frame(number, &it));
+            let frame = source.chunk(number).map(|it| chunk_frame(number, &it));
             TransferEvent::ChunkRead(id, source, frame)
         });
     }

@@ -11,8 +11,8 @@ use kontiki::{
     unstable::{
         DirSnapshots, Frozen,
         transfer::{
-            IncomingTransfer, Offered, OutgoingTransfer, ReceiveSlot, Received, SinkJob, SlotEntry,
-            TransferError, last_frame,
+            BytesMut, IncomingTransfer, Offered, OutgoingTransfer, ReceiveSlot, SinkJob, SlotEntry,
+            TransferError, chunk_frame, last_frame, take_message,
         },
     },
 };
@@ -79,7 +79,7 @@ struct Incoming {
 #[derive(Debug)]
 struct Connection {
     number: u64,
-    received: Received,
+    received: BytesMut,
     /// The number of deliveries.
     deliveries: u64,
     /// Incoming data was lost, so nothing more arrives.
@@ -90,13 +90,7 @@ struct Connection {
 
 impl Connection {
     fn new(number: u64) -> Self {
-        Self {
-            number,
-            received: Received::default(),
-            deliveries: 0,
-            is_deaf: false,
-            is_broken: false,
-        }
+        Self { number, received: BytesMut::new(), deliveries: 0, is_deaf: false, is_broken: false }
     }
 }
 
@@ -328,7 +322,7 @@ impl World {
             let Some(chunk) = outgoing.transfer.next_read() else { return Ok(()) };
             let to = outgoing.to;
             let read = outgoing.source.chunk(chunk);
-            let frame = read.map(|bytes| OutgoingTransfer::chunk_frame(chunk, &bytes));
+            let frame = read.map(|bytes| chunk_frame(chunk, &bytes));
             let (is_corrupt, next) = (frame.is_err(), outgoing.transfer.on_read(frame));
             self.snapshots.rotten += u64::from(is_corrupt);
             match next {
@@ -431,12 +425,12 @@ impl World {
         if connection.is_deaf {
             return Ok(());
         }
-        connection.received.push(&bytes);
+        connection.received.extend_from_slice(&bytes);
         connection.deliveries += 1;
         let deliveries = connection.deliveries;
         self.set_idle_timeout(id, number, deliveries)?;
         while let Some(connection) = self.connection(id, number)? {
-            let message = match connection.received.take_message() {
+            let message = match take_message(&mut connection.received) {
                 Ok(None) => break,
                 Ok(Some(message)) => Ok(message),
                 Err(error) => Err(error),
@@ -475,9 +469,7 @@ impl World {
         if self.process(id)?.node.workers.has_log_failed() {
             return Ok(());
         }
-        let mut received = Received::default();
-        received.push(bytes);
-        let message = received.take_message().ok().flatten().unwrap_or_default();
+        let message = take_message(&mut bytes.into()).ok().flatten().unwrap_or_default();
         let Offered { term, offer, .. } = Offered::decode(message)
             .map_err(|error| format!("{id} cannot decode a snapshot offer from {from}: {error}"))?;
         let entry = match self.process(id)?.transfers.slot.enter(from, term) {

@@ -212,7 +212,7 @@ mod tests {
     use kontiki_raft::{EntryId, Membership, NodeId, SnapshotMeta};
 
     use super::{
-        super::{OutgoingTransfer, take_message},
+        super::{OutgoingTransfer, chunk_frame, take_message},
         *,
     };
     use crate::storage::SnapshotOffer;
@@ -234,7 +234,7 @@ mod tests {
         while receiver.expected < WINDOW {
             let sent = std::iter::from_fn(|| {
                 let number = sender.next_read()?;
-                let frame = OutgoingTransfer::chunk_frame(number, &number.to_le_bytes());
+                let frame = chunk_frame(number, &number.to_le_bytes());
                 let frame = sender.on_read(Ok(frame)).unwrap()?;
                 let is_intact = !is_corrupt(number, requests);
                 Some(is_intact.then(|| payload(&frame)).ok_or(FrameError::Checksum))
@@ -270,7 +270,7 @@ mod tests {
     }
 
     fn chunk(number: u64) -> Bytes {
-        payload(&OutgoingTransfer::chunk_frame(number, b"data"))
+        payload(&chunk_frame(number, b"data"))
     }
 
     /// A host can send fewer chunks than the receiver allows.

@@ -64,8 +64,9 @@ impl fmt::Display for Refusal {
 const OFFER: u8 = 0;
 const CHUNK: u8 = 1;
 
-/// Encodes a chunk's frame without an extra copy of the data.
-pub(super) fn chunk_frame(number: u64, bytes: &[u8]) -> Vec<u8> {
+/// Encodes a chunk's frame without an extra copy of the data. Computing the checksum is CPU
+/// intensive.
+pub fn chunk_frame(number: u64, bytes: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(bytes.len() + 64);
     put_frame(&mut out, |buf| {
         buf.push(CHUNK);

@@ -16,13 +16,13 @@ mod slot;
 
 use std::io;
 
-use bytes::BytesMut;
+pub use bytes::BytesMut;
 use kontiki_raft::{Session, Term};
 
 use self::messages::{ReceiverMessage, SenderMessage};
 pub use self::{
     incoming::{IncomingTransfer, SinkJob},
-    messages::Refusal,
+    messages::{Refusal, chunk_frame},
     outgoing::OutgoingTransfer,
     slot::{ReceiveSlot, SlotEntry},
 };
@@ -85,26 +85,6 @@ impl TransferError {
 /// Fails if the frame is invalid. Further frames can be read only after [`FrameError::Checksum`].
 pub fn take_message(received: &mut BytesMut) -> Result<Option<Bytes>, FrameError> {
     take_frame(received, MESSAGE_BYTES_MAX)
-}
-
-/// A receive buffer for callers that do not use sockets.
-#[derive(Debug, Default)]
-pub struct Received(BytesMut);
-
-impl Received {
-    /// Appends received bytes.
-    pub fn push(&mut self, bytes: &[u8]) {
-        self.0.extend_from_slice(bytes);
-    }
-
-    /// Removes the next complete frame. See [`take_message`].
-    ///
-    /// # Errors
-    ///
-    /// See [`take_message`].
-    pub fn take_message(&mut self) -> Result<Option<Bytes>, FrameError> {
-        take_message(&mut self.0)
-    }
 }
 
 /// The sender's first message, which offers a snapshot.

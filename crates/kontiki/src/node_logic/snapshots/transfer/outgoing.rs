@@ -6,7 +6,7 @@ use kontiki_raft::{Session, Term};
 
 use super::{
     TransferError,
-    messages::{ReceiverMessage, SenderMessage, chunk_frame},
+    messages::{ReceiverMessage, SenderMessage},
 };
 use crate::{Bytes, storage::SnapshotOffer};
 
@@ -101,11 +101,6 @@ impl OutgoingTransfer {
         }
         self.reading = Some(self.cursor);
         self.reading
-    }
-
-    /// Encodes a chunk as a frame. Computing the checksum is CPU intensive.
-    pub fn chunk_frame(number: u64, chunk: &[u8]) -> Vec<u8> {
-        chunk_frame(number, chunk)
     }
 
     /// Handles the result of a chunk read. Returns the frame to send, unless the receiver has since

@@ -13,7 +13,7 @@ use tokio::{sync::oneshot, task::JoinHandle};
 use super::{Broken, blocking, invite::invite, read_message, write};
 use crate::{
     error::with_causes,
-    node_logic::transfer::{OutgoingTransfer, TransferError},
+    node_logic::transfer::{OutgoingTransfer, TransferError, chunk_frame},
     storage::{SnapshotSource, SnapshotTransfer},
     transport::{
         Backlog,
@@ -173,7 +173,7 @@ impl Sender<'_> {
         let mut source = self.source.take().ok_or_else(panicked)?;
         Ok(blocking(move || {
             let chunk = source.chunk(number);
-            let frame = chunk.map(|chunk| OutgoingTransfer::chunk_frame(number, &chunk));
+            let frame = chunk.map(|chunk| chunk_frame(number, &chunk));
             (source, frame)
         }))
     }
