@@ -28,7 +28,7 @@ pub const FRAME_USER_BYTES: usize = 40;
 pub(crate) const SECTOR: u64 = 512;
 
 const WORD: usize = 8;
-const FRAME_VERSION: u8 = 1;
+pub(crate) const FRAME_VERSION: u8 = 1;
 const PADDING: u8 = 0xA5;
 
 /// The caller-supplied fields of a frame header.
@@ -232,11 +232,6 @@ impl FrameHeader {
     pub(crate) const fn is_supported(&self) -> bool {
         self.version == FRAME_VERSION
     }
-}
-
-/// The newest supported frame version.
-pub(crate) const fn frame_version() -> u8 {
-    FRAME_VERSION
 }
 
 #[cfg(test)]

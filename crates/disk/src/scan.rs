@@ -9,7 +9,7 @@ use std::{mem, ops::Range, path::Path};
 
 use crate::{
     DiskError, DiskFile, FRAME_ALIGN, Frame, SEGMENT_HEADER_BYTES, SegmentHeader,
-    frame::{FrameHeader, HeaderAt, SECTOR, frame_version, has_unwritten_sector, unmask},
+    frame::{FRAME_VERSION, FrameHeader, HeaderAt, SECTOR, has_unwritten_sector, unmask},
 };
 
 /// The size of the read buffer. A frame that crosses its end is read again with the following data,
@@ -128,7 +128,7 @@ impl<'a> Scan<'a> {
             return Err(DiskError::Version {
                 path: self.path.to_owned(),
                 found: header.version.into(),
-                supported: frame_version().into(),
+                supported: FRAME_VERSION.into(),
             });
         }
         if header.spec.seq != self.seq + 1 {

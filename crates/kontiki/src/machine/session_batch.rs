@@ -120,7 +120,7 @@ impl<'a, R> SessionBatch<'a, R> {
                 Payload::Command(data) => {
                     return Some(Fresh::unnumbered(Command { id, data }));
                 }
-                Payload::Session(content) => self.sessions.step(id, content),
+                Payload::Session(content) => self.sessions.table.step(id.index, content),
                 Payload::Blank | Payload::Membership(_) => continue,
             };
             if let SessionStep::Fresh { session, sequence, command } = step {

@@ -555,7 +555,7 @@ impl<S: StateMachine> Applier<S> {
     }
 
     fn report_maintenance(&mut self, events: &mut Events<S>) {
-        let due = self.parts.sessions.as_ref().map(Sessions::maintenance).unwrap_or_default();
+        let due = self.parts.sessions.as_ref().map_or_default(|it| it.table.maintenance());
         if std::mem::replace(&mut self.needs_maintenance, !due.is_empty()) || !due.is_empty() {
             events.push(ApplyEvent::SessionMaintenance(due));
         }
@@ -716,7 +716,7 @@ impl<S: StateMachine> Applier<S> {
         let Some(sessions) = &mut self.parts.sessions else {
             return Err(Fault::SessionsOff { at });
         };
-        let reply = match sessions.step(at, content) {
+        let reply = match sessions.table.step(at.index, content) {
             SessionStep::Fresh { session, sequence, command } => {
                 let mut response = None;
                 let command = Command { id: at, data: &command };
