@@ -112,7 +112,7 @@ pub(super) trait Instance: Send {
 
     fn version(&self) -> u32;
 
-    /// See `Typed::negotiate`.
+    /// See `VersionTracker::negotiate`.
     fn negotiate(
         &self,
         me: NodeId,
@@ -180,12 +180,12 @@ where
             unencoded: Box::new(move || Some(Box::new(unencoded()))),
             hooks,
             state: |machine| Some(&**machine),
-            encode: Typed::<A>::encode,
+            encode: Typed::<A>::encode_command,
             describe: describe_typed::<Typed<A>>,
             version: Typed::cluster_version,
-            admits: Typed::admits,
+            admits: |machine, version| machine.versions().admits(version),
             stamp,
-            negotiate: |machine, me, _, queried_in| machine.negotiate(me, queried_in),
+            negotiate: |machine, me, _, queried_in| machine.versions().negotiate(me, queried_in),
         })
     };
     let (codec, finish) = (Some(Codec::of::<TypedResponse<A::Response>>()), Box::new(finish));

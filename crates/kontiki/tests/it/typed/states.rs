@@ -8,7 +8,7 @@ use std::{
 
 use kontiki::{
     Application, Command, Context, EntryId, SnapshotWriter as _, StateMachine as _, Typed,
-    state::StoredState,
+    db::TypedMachine as _, state::StoredState,
 };
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -264,7 +264,7 @@ fn a_background_snapshot_holds_the_state_at_its_capture() {
     let state = || Newer((large_map(), Some(())));
     let (mut machine, mut bytes) = (Typed::new(state()), Vec::new());
     let captured = machine.snapshot().unwrap();
-    let (reset, _) = Typed::<Newer<()>>::encode(&()).unwrap();
+    let (reset, _) = Typed::<Newer<()>>::encode_command(&()).unwrap();
     machine.apply(Command { id: EntryId::new(1, 1), data: &reset });
     captured.write_to(&mut bytes).unwrap();
     let restored = restore(&bytes).unwrap();

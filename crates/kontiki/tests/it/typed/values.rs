@@ -8,7 +8,7 @@ use std::{
 };
 
 use kontiki::{
-    Application, Bytes, Command, Context, EntryId, StateMachine as _, Typed,
+    Application, Bytes, Command, Context, EntryId, StateMachine as _, Typed, db::TypedMachine as _,
     session::SessionResponse as _, state::TypedResponse,
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -39,7 +39,7 @@ pub(super) fn released(kind: u8, value: &impl Serialize) -> Vec<u8> {
 }
 
 fn encode<T: Value>(command: &T) -> io::Result<Bytes> {
-    Typed::<Register<T>>::encode(command).map(|(bytes, _)| bytes)
+    Typed::<Register<T>>::encode_command(command).map(|(bytes, _)| bytes)
 }
 
 /// Decodes a command of another release.

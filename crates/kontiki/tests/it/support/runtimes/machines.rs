@@ -134,7 +134,7 @@ impl Machine for TypedMap {
     }
 
     fn command(change: &Change) -> Bytes {
-        Self::encode(change).unwrap().0
+        <Self as kontiki::db::TypedMachine>::encode_command(change).unwrap().0
     }
 
     async fn write(raft: &Raft<Self>, change: Change) -> Result<(), WriteError> {
