@@ -1,8 +1,17 @@
-//! The clocks and socket options that differ between operating systems.
+//! The clocks and socket options that differ between operating systems, and locking.
 
-use std::{io, time::Duration};
+use std::{
+    io,
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
 
 use socket2::SockRef;
+
+/// Locks `mutex`, even if a thread has panicked while holding it.
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
 
 /// Returns a lower bound of the time since boot that [`std::time::Instant`] has not counted because
 /// the system was suspended.

@@ -66,7 +66,8 @@ impl<S: StateMachine, L: LogWriter + Borrow<Log>> SimNode<S, L> {
     ) -> Self {
         let reader = log.borrow().reader();
         let spares = Box::new(log.borrow().spares());
-        let workers = SteppedWorkers::new(driver.identity(), log, (spares, upkeep_bytes), applier);
+        let workers =
+            SteppedWorkers::new(driver.raft().identity(), log, (spares, upkeep_bytes), applier);
         Self { driver, workers, has_strict_log_limit: false, reader, snapshots }
     }
 

@@ -15,9 +15,8 @@ use super::{
     digest::Scope,
     error::{catch_engine_panic, corruption},
     interrupt::InterruptOnDrop,
-    syncer::lock,
 };
-use crate::with_causes;
+use crate::{platform::lock, with_causes};
 
 /// A query that keeps failing for another reason causes at most one verification in this time.
 const VERIFY_INTERVAL: Duration = Duration::from_secs(60);

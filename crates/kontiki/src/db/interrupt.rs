@@ -10,8 +10,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{SpaceProbe, syncer::lock};
-use crate::machine::cancellation::Cancellation;
+use super::SpaceProbe;
+use crate::{machine::cancellation::Cancellation, platform::lock};
 
 /// A fast disk takes a few megabytes in this time.
 const SPACE_INTERVAL: Duration = Duration::from_millis(2);

@@ -4,7 +4,7 @@
 
 use std::{
     io,
-    sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Condvar, Mutex, PoisonError},
     thread::{self, JoinHandle},
     time::Duration,
 };
@@ -15,6 +15,7 @@ use super::{
     DatabaseError, SyncFn,
     error::{catch_engine_panic, corruption},
 };
+use crate::platform::lock;
 
 /// Bounds the entries that a restart replays, and that the log must keep for it.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -41,10 +42,6 @@ struct Progress {
     failure: Option<Arc<io::Error>>,
     is_running: bool,
     is_closed: bool,
-}
-
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Syncer {

@@ -30,8 +30,6 @@ const READY_TIMEOUT: Duration = Duration::from_millis(500);
 /// the client's first call, and makes a partitioned node notice that it has no quorum.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
-const NO_QUORUM: SessionError = SessionError::Rejected(Rejection::NoQuorum);
-
 const OTHER_CLUSTER: &str = "the session belongs to another cluster; if the cluster was \
     recreated on purpose, create a new client";
 
@@ -168,7 +166,7 @@ impl<A: Protocol, S: TypedMachine<Protocol = A>> Raft<S> {
     ) -> Result<Outcome<A::Response, T>, ExecuteError> {
         match operation {
             Operation::Open => {
-                let policy = self.session_policy().ok_or(SessionError::Off)?;
+                let policy = self.parts.session_policy.ok_or(SessionError::Off)?;
                 let first_sequence = self.session_tag(ready_by).await? + 1;
                 match self.propose_once(policy.encode_open(), ready_by).await? {
                     Reply::Opened(id) => Ok(Outcome::Opened { session: id.0, first_sequence }),
@@ -223,12 +221,8 @@ impl<A: Protocol, S: TypedMachine<Protocol = A>> Raft<S> {
     /// Returns the high bits of this cluster's sequence numbers. A new cluster has them once it has
     /// committed an entry.
     async fn session_tag(&self, ready_by: Instant) -> Result<u64, SessionError> {
-        let tag = || self.current_lineage().session_tag(self.identity().cluster);
-        if tag().is_none() {
-            let settled = Box::pin(timeout_at(ready_by, self.lineage_settled())).await;
-            settled.map_err(|_| NO_QUORUM)?.map_err(SessionError::Stopped)?;
-        }
-        tag().ok_or(NO_QUORUM)
+        let cluster = self.identity().cluster;
+        self.with_lineage(ready_by, |lineage| lineage.session_tag(cluster)).await
     }
 
     /// Proposes a session command without retrying, because a retry would hide the rejection until

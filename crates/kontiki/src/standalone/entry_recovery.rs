@@ -10,15 +10,9 @@ use crate::{Builder, StartError, StateMachine};
 /// The environment variable for [`Builder::apply_before`].
 const APPLY_BEFORE: &str = "KONTIKI_APPLY_BEFORE";
 
-#[derive(Clone, Copy, Debug)]
-pub(super) struct EntryRecovery {
-    pub(super) apply_before: Option<Index>,
-    pub(super) traces_replay: bool,
-}
-
 impl<S: StateMachine> Builder<S> {
     /// Validates [`apply_before`](Self::apply_before), which may come from the environment.
-    pub(super) fn entry_recovery(&self) -> Result<EntryRecovery, StartError> {
+    pub(super) fn apply_limit(&self) -> Result<Option<Index>, StartError> {
         let index = match self.apply_before {
             Some(0) => return Err(setting("`apply_before` is 0, but log indexes start at 1")),
             None if self.is_database => apply_limit_from_environment()?,
@@ -31,7 +25,7 @@ impl<S: StateMachine> Builder<S> {
                  that setting from every node"
             )));
         }
-        Ok(EntryRecovery { apply_before: index.map(Index), traces_replay: self.is_database })
+        Ok(index.map(Index))
     }
 }
 

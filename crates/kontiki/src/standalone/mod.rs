@@ -6,6 +6,5 @@ pub(crate) mod log_thread;
 mod restore;
 mod running;
 mod seeds;
-mod snapshot_thread;
 pub(crate) mod start;
 pub(crate) mod stepped;

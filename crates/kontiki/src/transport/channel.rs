@@ -5,7 +5,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fmt, io,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -24,6 +24,7 @@ use crate::{
     Fault,
     clock::BoxFuture,
     machine::applied_hash::AppliedHash,
+    platform::lock,
     storage::{Reception, SnapshotTransfer},
     transport::{DiscoverError, Discovered, Inbox, Lane, Links, Local, StoreCheck, Transport},
 };
@@ -320,8 +321,4 @@ impl fmt::Debug for ChannelLinks {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ChannelLinks").field("id", &self.own.local.id).finish_non_exhaustive()
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

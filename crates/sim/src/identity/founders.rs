@@ -123,7 +123,8 @@ impl World {
             founders.filter(|(_, host)| survivors.contains(host)).map(|(id, _)| id).collect();
         wiped.iter().try_for_each(|&host| {
             self.run_until(RECOVERY_SECONDS, |world| {
-                let awaited = world.member(host).map(|member| member.node.awaited_founders());
+                let awaited =
+                    world.member(host).map(|member| member.node.core().awaited_founders());
                 if awaited == Some(&expected) {
                     return Ok(());
                 }

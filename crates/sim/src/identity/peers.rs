@@ -302,7 +302,9 @@ impl World {
                     Frame::Message(message) => {
                         member.node.handle(now, Input::Message { from, message });
                     }
-                    Frame::Extension(extension) => member.node.on_extension(now, from, extension),
+                    Frame::Extension(extension) => {
+                        member.node.handle(now, Input::Extension { from, extension });
+                    }
                 }
                 world.run_turns(receiver.host);
             } else if world.pid(host) == Some(sender) {

@@ -72,7 +72,7 @@ pub(super) fn status(world: &World, id: NodeId) -> Status {
     let process = process(world, id);
     let identity = NodeIdentity { id, cluster: world.cluster, store: process.store };
     let mut status = Status::new(identity, process.clock.at(world.now), process.node.status());
-    status.health = process.node.health();
+    status.health = process.node.core().health();
     status
 }
 

@@ -52,7 +52,7 @@ pub(super) struct ToleranceMonitor {
 
 /// Returns the report of a member that is running.
 pub(super) fn report_of(world: &World, id: NodeId) -> Option<Health> {
-    world.node(id).process.as_ref().filter(|_| !world.is_paused(id))?.node.health()
+    world.node(id).process.as_ref().filter(|_| !world.is_paused(id))?.node.core().health()
 }
 
 impl ToleranceMonitor {

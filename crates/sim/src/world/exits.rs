@@ -1,6 +1,6 @@
 //! Evidence that a process has exited, which lets followers elect a leader at once.
 
-use kontiki_raft::NodeId;
+use kontiki_raft::{Input, NodeId};
 
 use super::{Checked, World, node::NodeEvent};
 use crate::{Stream, report::trace::Note};
@@ -37,7 +37,7 @@ impl World {
         self.note(Note::Annotation(format!("{id} receives evidence that {peer} has exited")));
         let now = self.now;
         let process = self.process(id)?;
-        process.node.on_peer_exited(process.clock.at(now), peer);
+        process.node.handle(process.clock.at(now), Input::PeerExited { id: peer });
         Ok(())
     }
 

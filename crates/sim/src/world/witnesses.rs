@@ -43,7 +43,7 @@ impl World {
     }
 
     pub(crate) fn redundancy(&self, id: NodeId) -> Option<Redundancy> {
-        Some(self.node(id).process.as_ref()?.node.redundancy())
+        Some(self.node(id).process.as_ref()?.node.core().redundancy())
     }
 
     /// Whether writes must fail, because they require a second data voter and none is intact.

@@ -130,7 +130,7 @@ impl<S: StateMachine> Raft<S> {
     ///
     /// If the future is dropped, the transfer may or may not complete.
     pub async fn transfer_leadership(&self, to: Option<NodeId>) -> Result<NodeId, TransferError> {
-        let mut soft_state = self.soft_state.clone();
+        let mut soft_state = self.parts.soft_state.clone();
         let before = *soft_state.borrow_and_update();
         if before.role != Role::Leader {
             return Err(TransferError::NotLeader { leader: before.leader });
@@ -143,7 +143,7 @@ impl<S: StateMachine> Raft<S> {
         let decided = tokio::time::timeout(TRANSFER_TIMEOUT, soft_state.wait_for(is_decided)).await;
         match decided {
             Ok(Ok(after)) => match after.leader {
-                Some(leader) if leader != self.identity.id => Ok(leader),
+                Some(leader) if leader != self.parts.identity.id => Ok(leader),
                 Some(_) | None => Err(TransferError::TimedOut),
             },
             Ok(Err(_)) => Err(TransferError::Stopped(self.fault())),
@@ -164,7 +164,7 @@ impl<S: StateMachine> Raft<S> {
     ///
     /// Fails if the node has stopped or is overloaded.
     pub fn report_durable(&self, upto: Index) -> Result<(), ReadError> {
-        self.submit(Request::ReportDurable(upto)).map_err(|refused| self.read_error(&refused))
+        self.notify(Request::ReportDurable(upto))
     }
 
     /// Starts an election on this node, unless another node is the leader.
@@ -173,6 +173,6 @@ impl<S: StateMachine> Raft<S> {
     ///
     /// Fails if the node has stopped or is overloaded.
     pub fn campaign(&self) -> Result<(), ReadError> {
-        self.submit(Request::Campaign).map_err(|refused| self.read_error(&refused))
+        self.notify(Request::Campaign)
     }
 }

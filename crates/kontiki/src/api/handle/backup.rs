@@ -68,7 +68,7 @@ impl<S: StateMachine> Raft<S> {
         &self,
         to: W,
     ) -> Result<(W, BackupInfo), BackupError> {
-        let probe = self.extension.as_ref().and_then(|adapter| adapter.space_probe());
+        let probe = self.parts.extension.as_ref().and_then(|adapter| adapter.space_probe());
         let prepared = match self.prepare_backup().await {
             // A database does not need its previous snapshot, so the node now removes that.
             Err(BackupError::Snapshot(SnapshotError::Failed(error)))
@@ -87,7 +87,7 @@ impl<S: StateMachine> Raft<S> {
         };
         // A blocked writer must not occupy the blocking pool, which the node uses too.
         let thread =
-            std::thread::Builder::new().name(format!("kontiki-{}-backup", self.identity.id));
+            std::thread::Builder::new().name(format!("kontiki-{}-backup", self.parts.identity.id));
         thread.spawn(copy).map_err(BackupError::write)?;
         let panicked = |_| Err(BackupError::write(io::Error::other("the writer panicked")));
         response.await.unwrap_or_else(panicked)
@@ -96,7 +96,7 @@ impl<S: StateMachine> Raft<S> {
     /// Waits for a snapshot that contains every write acknowledged before this call.
     #[doc(hidden)] // public for the simulator
     pub async fn prepare_backup(&self) -> Result<PreparedBackup, BackupError> {
-        match self.apply_before {
+        match self.parts.apply_before {
             None => drop(self.read_barrier().await.map_err(BackupError::Barrier)?),
             Some(limit) => Box::pin(self.wait_for_limit(limit)).await?,
         }
@@ -106,12 +106,12 @@ impl<S: StateMachine> Raft<S> {
         let snapshot = response.await.unwrap_or_else(|_| Err(SnapshotError::Stopped(self.fault())));
         let snapshot = snapshot.map_err(BackupError::Snapshot)?;
         // The node reuses its newest snapshot, which it may have received before its restart.
-        check_below(self.apply_before, snapshot.last.index)?;
+        check_below(self.parts.apply_before, snapshot.last.index)?;
         Ok(PreparedBackup {
-            kind: StateKind::of(self.extension.is_some(), snapshot.is_persistent),
+            kind: StateKind::of(self.parts.extension.is_some(), snapshot.is_persistent),
             snapshot,
-            cluster: self.identity.cluster,
-            application: Arc::clone(&self.application),
+            cluster: self.parts.identity.cluster,
+            application: Arc::clone(&self.parts.application),
         })
     }
 

@@ -11,24 +11,19 @@ pub(crate) mod unstable;
 #[cfg(feature = "serde")]
 mod weak;
 
-use std::{fmt, panic::AssertUnwindSafe, sync::Arc, time::Duration};
+use std::{fmt, time::Duration};
 
-use kontiki_raft::{Index, Rejection, SoftState};
-use tokio::{
-    sync::{mpsc, watch},
-    time::Instant,
-};
+use kontiki_raft::Rejection;
+use tokio::{sync::oneshot, time::Instant};
 
 #[cfg(feature = "serde")]
 pub(crate) use self::weak::WeakRaft;
 use super::client_session::{DEFAULT_TIMEOUT, deadline_after};
 use crate::{
     Fault, ProposeError, ReadError, SnapshotError, StateMachine,
-    node_logic::{SessionPolicy, lifecycle::record::Record, status::NodeIdentity},
     runtime::{
-        handle_parts::{APPLIES_FOR, Adapter, HandleParts, Phase},
-        intake::Intake,
-        request::{Request, SessionResult, SubmitError},
+        handle_parts::{APPLIES_FOR, HandleParts, Phase},
+        request::{Request, SubmitError},
     },
 };
 
@@ -37,47 +32,13 @@ use crate::{
 /// Cloning is cheap, and all clones refer to the same node. The node runs until
 /// [`shutdown`](Self::shutdown) is called, the last handle is dropped, or a fatal error occurs.
 pub struct Raft<S: StateMachine> {
-    requests: mpsc::Sender<Request<S>>,
-    pub(super) intake: Arc<Intake<SessionResult<S>>>,
-    phase: watch::Receiver<Phase>,
-    soft_state: watch::Receiver<SoftState>,
-    identity: NodeIdentity,
-    record: Option<watch::Receiver<Record>>,
-    session_policy: Option<SessionPolicy>,
-    extension: Option<AssertUnwindSafe<Arc<dyn Adapter>>>,
-    application: Arc<str>,
-    apply_before: Option<Index>,
+    pub(crate) parts: HandleParts<S>,
     pub(super) timeout: Duration,
 }
 
 impl<S: StateMachine> Raft<S> {
     pub(crate) fn new(parts: HandleParts<S>) -> Self {
-        let HandleParts {
-            requests,
-            intake,
-            phase,
-            soft_state,
-            identity,
-            record,
-            session_policy,
-            extension,
-            application,
-            apply_before,
-        } = parts;
-        let extension = extension.map(AssertUnwindSafe);
-        Self {
-            requests,
-            intake,
-            phase,
-            soft_state,
-            identity,
-            record,
-            session_policy,
-            extension,
-            application,
-            apply_before,
-            timeout: DEFAULT_TIMEOUT,
-        }
+        Self { parts, timeout: DEFAULT_TIMEOUT }
     }
 
     /// Sets how long this handle retries a request across leader changes. The default is 30 seconds.
@@ -103,18 +64,13 @@ impl<S: StateMachine> Raft<S> {
     /// The state of the adapter that [configured](StateMachine::configure) this node.
     #[cfg(feature = "serde")]
     pub(crate) fn extension(&self) -> Option<&dyn std::any::Any> {
-        self.extension.as_ref().map(|extension| &*extension.0 as _)
+        self.parts.extension.as_ref().map(|extension| &**extension as _)
     }
 
     /// Waits for queue capacity. If the node has stopped, the request is dropped.
     pub(crate) async fn send(&self, request: Request<S>) {
-        drop(self.requests.send(request).await);
-        self.intake.end_batch();
-    }
-
-    /// The policy proposed when opening a session. `None` if sessions are disabled.
-    pub(crate) fn session_policy(&self) -> Option<SessionPolicy> {
-        self.session_policy
+        drop(self.parts.requests.send(request).await);
+        self.parts.intake.end_batch();
     }
 
     /// Shuts the node down gracefully. It stops accepting requests, transfers leadership if
@@ -144,7 +100,7 @@ impl<S: StateMachine> Raft<S> {
     ///
     /// This method is cancel safe.
     pub async fn stopped(&self) -> Fault {
-        let mut phase = self.phase.clone();
+        let mut phase = self.parts.phase.clone();
         match phase.wait_for(|phase| matches!(phase, Phase::Stopped(_))).await {
             Ok(phase) => phase.fault(),
             Err(_) => self.fault(),
@@ -155,14 +111,33 @@ impl<S: StateMachine> Raft<S> {
         if request.needs_machine() {
             self.check_caller()?;
         }
-        self.requests.try_send(request)?;
-        self.intake.end_batch();
+        self.parts.requests.try_send(request)?;
+        self.parts.intake.end_batch();
         Ok(())
+    }
+
+    /// Submits a request that needs no response.
+    fn notify(&self, request: Request<S>) -> Result<(), ReadError> {
+        self.submit(request).map_err(|refused| self.read_error(&refused))
+    }
+
+    /// Submits a request, and waits for its response.
+    async fn call<T>(
+        &self,
+        request: impl FnOnce(oneshot::Sender<T>) -> Request<S>,
+    ) -> Result<T, ReadError> {
+        let (reply, response) = oneshot::channel();
+        self.notify(request(reply))?;
+        response.await.map_err(|_| ReadError::Stopped(self.fault()))
     }
 
     #[inline]
     fn check_caller(&self) -> Result<(), SubmitError> {
-        if APPLIES_FOR.get() == Some(self.identity) { Err(SubmitError::InApply) } else { Ok(()) }
+        if APPLIES_FOR.get() == Some(self.parts.identity) {
+            Err(SubmitError::InApply)
+        } else {
+            Ok(())
+        }
     }
 
     fn propose_error(&self, refused: &SubmitError) -> ProposeError {
@@ -191,30 +166,18 @@ impl<S: StateMachine> Raft<S> {
 
     /// Returns why the node stopped. Only valid after it has stopped.
     pub(crate) fn fault(&self) -> Fault {
-        self.phase.borrow().fault()
+        self.parts.phase.borrow().fault()
     }
 }
 
 impl<S: StateMachine> Clone for Raft<S> {
     fn clone(&self) -> Self {
-        Self {
-            requests: self.requests.clone(),
-            intake: Arc::clone(&self.intake),
-            phase: self.phase.clone(),
-            soft_state: self.soft_state.clone(),
-            identity: self.identity,
-            record: self.record.clone(),
-            session_policy: self.session_policy,
-            extension: self.extension.as_ref().map(|it| AssertUnwindSafe(Arc::clone(it))),
-            application: Arc::clone(&self.application),
-            apply_before: self.apply_before,
-            timeout: self.timeout,
-        }
+        Self { parts: self.parts.clone(), timeout: self.timeout }
     }
 }
 
 impl<S: StateMachine> fmt::Debug for Raft<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Raft").field("identity", &self.identity).finish_non_exhaustive()
+        f.debug_struct("Raft").field("identity", &self.parts.identity).finish_non_exhaustive()
     }
 }

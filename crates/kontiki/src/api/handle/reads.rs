@@ -95,10 +95,7 @@ impl<S: StateMachine> Raft<S> {
     ///
     /// This method is cancel safe.
     pub async fn read_barrier_with(&self, mode: ReadMode) -> Result<Index, ReadError> {
-        let (reply, response) = oneshot::channel();
-        self.submit(Request::ReadBarrier { mode, reply })
-            .map_err(|refused| self.read_error(&refused))?;
-        response.await.unwrap_or_else(|_| Err(ReadError::Stopped(self.fault())))
+        self.call(|reply| Request::ReadBarrier { mode, reply }).await?
     }
 
     async fn run_on_machine<R: Send + 'static>(
@@ -116,7 +113,7 @@ impl<S: StateMachine> Raft<S> {
             // The caller may have been cancelled.
             drop(reply.send(found));
         });
-        self.submit(request(serve)).map_err(|refused| self.read_error(&refused))?;
+        self.notify(request(serve))?;
         response.await.unwrap_or_else(|_| Err(ReadError::Stopped(self.fault())))
     }
 }

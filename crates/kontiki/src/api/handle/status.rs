@@ -1,7 +1,7 @@
 //! The methods that report a node's status.
 
 use kontiki_raft::{Health, SoftState};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::watch;
 
 use super::Raft;
 use crate::{
@@ -21,9 +21,7 @@ impl<S: StateMachine> Raft<S> {
     ///
     /// This method is cancel safe.
     pub async fn status(&self) -> Result<Status, ReadError> {
-        let (reply, response) = oneshot::channel();
-        self.submit(Request::Status(reply)).map_err(|refused| self.read_error(&refused))?;
-        response.await.map_err(|_| ReadError::Stopped(self.fault()))
+        self.call(Request::Status).await
     }
 
     /// Returns how many failures the cluster tolerates now, what limits that, and which members are
@@ -56,9 +54,7 @@ impl<S: StateMachine> Raft<S> {
     /// This method is cancel safe.
     #[doc(alias("fault_tolerance", "safe_to_stop"))]
     pub async fn health(&self) -> Result<Health, ReadError> {
-        let (reply, response) = oneshot::channel();
-        self.submit(Request::Health(reply)).map_err(|refused| self.read_error(&refused))?;
-        response.await.map_err(|_| ReadError::Stopped(self.fault()))
+        self.call(Request::Health).await
     }
 
     /// Subscribes to status updates. Changes of role, term or leader are published immediately, and
@@ -72,9 +68,7 @@ impl<S: StateMachine> Raft<S> {
     ///
     /// This method is cancel safe.
     pub async fn watch_status(&self) -> Result<watch::Receiver<Status>, ReadError> {
-        let (reply, response) = oneshot::channel();
-        self.submit(Request::WatchStatus(reply)).map_err(|refused| self.read_error(&refused))?;
-        response.await.map_err(|_| ReadError::Stopped(self.fault()))
+        self.call(Request::WatchStatus).await
     }
 
     /// Waits until this node learns that it was removed from the cluster, after which it is safe to
@@ -106,7 +100,7 @@ impl<S: StateMachine> Raft<S> {
     /// Returns the node, cluster and store IDs.
     #[must_use]
     pub fn identity(&self) -> NodeIdentity {
-        self.identity
+        self.parts.identity
     }
 
     /// Returns a random number that all members of this cluster share. Unlike the cluster ID, it
@@ -121,12 +115,12 @@ impl<S: StateMachine> Raft<S> {
     }
 
     pub(crate) fn current_lineage(&self) -> Lineage {
-        self.record.as_ref().map_or(Lineage::NONE, |record| record.borrow().lineage)
+        self.parts.record.as_ref().map_or(Lineage::NONE, |record| record.borrow().lineage)
     }
 
     /// Waits until the lineage is no longer pending.
     pub(crate) async fn lineage_settled(&self) -> Result<(), Fault> {
-        let Some(mut record) = self.record.clone() else { return Ok(()) };
+        let Some(mut record) = self.parts.record.clone() else { return Ok(()) };
         let settled = record.wait_for(|record| !record.lineage.is_pending()).await;
         settled.map(drop).map_err(|_| self.fault())
     }
@@ -134,6 +128,6 @@ impl<S: StateMachine> Raft<S> {
     /// Subscribes to this node's role, term and known leader.
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<SoftState> {
-        self.soft_state.clone()
+        self.parts.soft_state.clone()
     }
 }

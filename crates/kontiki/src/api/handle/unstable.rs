@@ -1,7 +1,6 @@
 //! The operations and settings that only Kontiki's own crates need.
 
 use kontiki_raft::Index;
-use tokio::sync::oneshot;
 
 use super::Raft;
 use crate::{
@@ -22,8 +21,7 @@ pub fn set_state_corrupt<S: StateMachine>(
     raft: &Raft<S>,
     is_corrupt: bool,
 ) -> Result<(), ReadError> {
-    let request = Request::SetStateCorrupt(is_corrupt);
-    raft.submit(request).map_err(|refused| raft.read_error(&refused))
+    raft.notify(Request::SetStateCorrupt(is_corrupt))
 }
 
 /// Returns when the entry at `index` was written, persisted, committed and applied on this
@@ -43,10 +41,7 @@ pub async fn entry_times<S: StateMachine>(
     raft: &Raft<S>,
     index: Index,
 ) -> Result<EntryTimes, ReadError> {
-    let (reply, response) = oneshot::channel();
-    raft.submit(Request::EntryTimes { index, reply })
-        .map_err(|refused| raft.read_error(&refused))?;
-    response.await.map_err(|_| ReadError::Stopped(raft.fault()))
+    raft.call(|reply| Request::EntryTimes { index, reply }).await
 }
 
 /// Lets the log be purged up to `upto`, although the state machine has not made these entries
@@ -62,7 +57,7 @@ pub async fn entry_times<S: StateMachine>(
 ///
 /// Fails if the node has stopped or is overloaded.
 pub fn abandon_state<S: StateMachine>(raft: &Raft<S>, upto: Index) -> Result<(), ReadError> {
-    raft.submit(Request::AbandonState(upto)).map_err(|refused| raft.read_error(&refused))
+    raft.notify(Request::AbandonState(upto))
 }
 
 /// Stops applying entries until a snapshot from the leader has replaced the state. Use it to
@@ -75,7 +70,7 @@ pub fn abandon_state<S: StateMachine>(raft: &Raft<S>, upto: Index) -> Result<(),
 ///
 /// Fails if the node has stopped or is overloaded.
 pub fn request_snapshot<S: StateMachine>(raft: &Raft<S>) -> Result<(), ReadError> {
-    raft.submit(Request::AwaitSnapshot).map_err(|refused| raft.read_error(&refused))
+    raft.notify(Request::AwaitSnapshot)
 }
 
 /// Runs `check` on a blocking thread if the node is the first of its [seeds](Builder::seeds), and is

@@ -22,7 +22,10 @@ pub(crate) struct WeakRaft<S: StateMachine> {
 
 impl<S: StateMachine> Raft<S> {
     pub(crate) fn downgrade(&self) -> WeakRaft<S> {
-        WeakRaft { requests: self.requests.downgrade(), intake: Arc::clone(&self.intake) }
+        WeakRaft {
+            requests: self.parts.requests.downgrade(),
+            intake: Arc::clone(&self.parts.intake),
+        }
     }
 }
 

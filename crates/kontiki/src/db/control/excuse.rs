@@ -7,7 +7,7 @@ use std::{
 
 use tokio::{sync::Notify, time::sleep};
 
-use crate::{StateMachine, api::handle::WeakRaft, db::syncer::lock, runtime::request::Request};
+use crate::{StateMachine, api::handle::WeakRaft, platform::lock, runtime::request::Request};
 
 /// Well below the time after which a node reports a stall.
 const INTERVAL: Duration = Duration::from_secs(1);

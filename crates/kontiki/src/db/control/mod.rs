@@ -29,9 +29,10 @@ use tokio::sync::{Notify, watch};
 use self::{comparison::Comparisons, repair::Repair, space_wait::SpaceWait, upgrade::Upgrade};
 use super::{
     DatabaseError, DatabaseStatus, Persistent, SpaceProbe, digest::Scope, error::corruption,
-    legacy::Quirk, query_slots::QuerySlots, rehearsal, rows::State, syncer::lock,
+    legacy::Quirk, query_slots::QuerySlots, rehearsal, rows::State,
 };
 use crate::{
+    platform::lock,
     runtime::handle_parts::Adapter,
     typed::{
         stamp::Stamp,

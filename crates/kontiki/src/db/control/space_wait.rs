@@ -5,10 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::{
-    db::{Interrupt, syncer::lock},
-    error::ENTRY_PROCEDURE,
-};
+use crate::{db::Interrupt, error::ENTRY_PROCEDURE, platform::lock};
 
 /// A failed write costs little, and the node must notice its shutdown.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);

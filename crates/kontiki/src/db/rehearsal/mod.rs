@@ -33,11 +33,11 @@ use self::run::Verdict;
 pub use self::stage::Stage;
 use super::{
     Abort, Database, Interrupt, Persistent, QueryError, Transactional, interrupt::InterruptOnDrop,
-    syncer::lock,
 };
 use crate::{
     Context, ExecuteError, Raft, ReadError, Rejection, Retry, SessionError,
     api::client_session::RETRY_BACKOFF,
+    platform::lock,
     typed::{
         FIRST_VERSION,
         encoding::invalid,

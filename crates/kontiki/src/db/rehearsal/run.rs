@@ -14,12 +14,12 @@ use crate::{
     db::{
         Abort, Database, DatabaseError, Interrupt, Persistent, Step, Transactional,
         error::catch_engine_panic, legacy::Quirk, rows::Stored, runner::Runner, space_to_keep,
-        syncer::lock,
     },
     machine::{
         session_batch::Fresh,
         sessions::{SessionResponse as _, SessionTable},
     },
+    platform::lock,
     typed::{
         TypedResponse,
         encoding::{REFUSAL, Record, header},

@@ -1,6 +1,6 @@
 //! The kinds of state machines that a host can open.
 
-use std::{any::TypeId, fmt, io, sync::Arc};
+use std::{any::TypeId, fmt, io, panic::AssertUnwindSafe, sync::Arc};
 
 use kontiki_log::{
     SnapshotReader,
@@ -223,7 +223,8 @@ impl<S: StateMachine> Kind for Machines<S> {
         driver.is_multi_group = true;
         driver.node.remove_stale_snapshots();
         driver.node.observer = observer;
-        let (extension, application) = (builder.extension, Arc::clone(&spec.kind));
+        let extension = AssertUnwindSafe(builder.extension);
+        let application = Arc::clone(&spec.kind);
         let raft = Raft::new(HandleParts { session_policy, extension, application, ..handle });
         (builder.on_start)(&raft);
         let files = GroupFiles::new(snapshots, log, parts.occupancy);

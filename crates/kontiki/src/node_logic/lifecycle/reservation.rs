@@ -79,7 +79,7 @@ pub(super) fn release(disk: &dyn Disk, dir: &Path) {
 
 /// Returns two members that have the same store ID. Version 0.1.3 gave it to the clones of an image.
 #[must_use]
-pub fn twins(membership: &Membership) -> Option<(NodeId, NodeId)> {
+pub(super) fn twins(membership: &Membership) -> Option<(NodeId, NodeId)> {
     let members = &membership.members;
     members.iter().enumerate().find_map(|(position, one)| {
         let store = one.store?;

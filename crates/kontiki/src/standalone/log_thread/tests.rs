@@ -98,20 +98,14 @@ fn writes(count: u64) -> (RaftCore, Vec<LogWrite>) {
     (core, writes)
 }
 
-fn log_loop(
+fn log_runner(
     log: &(impl LogWriter + Clone),
     jobs: Receiver<LogJob>,
     events: UnboundedSender<LogEvent>,
-) -> LogLoop<LogEvent> {
+) -> LogRunner<LogEvent> {
     let space = Arc::new(Space::new(events.clone()));
-    LogLoop {
-        log: Box::new(log.clone()),
-        jobs,
-        events,
-        space,
-        upkeep: None,
-        syncs: Histogram::noop(),
-    }
+    let log = TimedLog { log: Box::new(log.clone()), syncs: Histogram::noop() };
+    LogRunner::new(log, jobs, events, space, None, UPKEEP_BYTES)
 }
 
 /// Runs the log thread over `jobs` and returns its events.
@@ -120,7 +114,7 @@ fn run(log: &Counts, jobs: impl IntoIterator<Item = LogJob>) -> Vec<LogEvent> {
     jobs.into_iter().for_each(|job| sender.send(job).unwrap());
     drop(sender);
     let (events, mut received) = unbounded_channel();
-    log_loop(log, jobs_of_log, events).into_runner().run();
+    log_runner(log, jobs_of_log, events).run();
     std::iter::from_fn(|| received.try_recv().ok()).collect()
 }
 
@@ -175,7 +169,7 @@ fn a_failed_sync_stops_all_writes() {
     let (sender, receiver) = mpsc::channel();
     let (events, mut received) = unbounded_channel();
     sender.send(LogJob::Write(writes.remove(0))).unwrap();
-    log_loop(&log, receiver, events).into_runner().run();
+    log_runner(&log, receiver, events).run();
     // It has ended by itself, and nobody can ask it for more.
     assert!(matches!(received.try_recv(), Ok(LogEvent::Failed { ticket: Some(_), .. })));
     assert!(sender.send(LogJob::Write(writes.remove(0))).is_err());
@@ -192,8 +186,8 @@ fn a_write_to_a_full_disk_is_retried_until_space_is_freed() {
     let (sender, jobs) = mpsc::channel();
     let (events, mut received) = unbounded_channel();
     sender.send(LogJob::Write(first)).unwrap();
-    let log_loop = log_loop(&log, jobs, events);
-    let thread = thread::spawn(move || log_loop.into_runner().run());
+    let mut runner = log_runner(&log, jobs, events);
+    let thread = thread::spawn(move || runner.run());
     let full = received.blocking_recv().unwrap();
     assert!(matches!(full, LogEvent::Space { is_full: true }), "{full:?}");
     assert_eq!(log.get(), (0, 0), "nothing was written or synced");
@@ -363,8 +357,8 @@ fn votes_and_entries_are_written_in_submission_order() {
         let (sender, jobs) = mpsc::channel();
         let (events, mut received) = unbounded_channel();
         writes.into_iter().for_each(|write| sender.send(LogJob::Write(write)).unwrap());
-        let log_loop = log_loop(&log, jobs, events);
-        let thread = thread::spawn(move || log_loop.into_runner().run());
+        let mut runner = log_runner(&log, jobs, events);
+        let thread = thread::spawn(move || runner.run());
         while !matches!(received.blocking_recv().unwrap(), LogEvent::Persisted { .. }) {}
         assert_eq!(*log.kept.lock().unwrap(), asked, "{refusals} refusals");
         drop(sender);
@@ -554,9 +548,9 @@ fn log_jobs(log: impl LogWriter) -> (LogJobs<LogEvent>, Receiver<LogRunner<LogEv
     let ((sender, jobs), (thread, runner)) = (mpsc::channel(), mpsc::channel());
     let (events, _) = unbounded_channel();
     let space = Arc::new(Space::new(events.clone()));
-    let (log, syncs) = (Box::new(log), Histogram::noop());
-    let log_loop = LogLoop { log, jobs, events, space, upkeep: None, syncs };
-    (LogJobs::new(log_loop.into_runner(), sender, thread), runner)
+    let log = TimedLog { log: Box::new(log), syncs: Histogram::noop() };
+    let log_runner = LogRunner::new(log, jobs, events, space, None, UPKEEP_BYTES);
+    (LogJobs::new(log_runner, sender, thread), runner)
 }
 
 #[test]

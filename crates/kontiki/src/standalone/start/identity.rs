@@ -1,7 +1,7 @@
 //! Determines a starting node's ID, cluster and transport.
 
 use super::{blocking, random, setting};
-use std::{collections::BTreeSet, fmt::Write, io, path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, fmt::Write, path::PathBuf, sync::Arc, time::Duration};
 
 use kontiki_disk::Disk;
 
@@ -218,8 +218,6 @@ fn check_kind(request: &IdentityRequest, is_witness: bool) -> Result<(), StartEr
 
 /// Reads the identity of a data directory. Returns `None` for a new one.
 async fn identity_of(disk: Arc<dyn Disk>, dir: PathBuf) -> Result<Option<Identity>, StartError> {
-    tokio::task::spawn_blocking(move || Identity::of_dir(&*disk, &dir))
-        .await
-        .map_err(|panic| StartError::System(io::Error::other(panic)))?
-        .map_err(|error| StartError::Log(error.into()))
+    let found = blocking(move || Identity::of_dir(&*disk, &dir)).await?;
+    found.map_err(|error| StartError::Log(error.into()))
 }

@@ -3,9 +3,7 @@
 use super::{
     context::OwnContext, disks::Opened, message_bytes_max, newest_membership, threads::Spawner,
 };
-use std::sync::Arc;
-
-use kontiki_raft::{Config, Reporting};
+use std::{panic::AssertUnwindSafe, sync::Arc};
 
 use tokio::sync::mpsc;
 
@@ -16,7 +14,7 @@ use crate::{
     clock::Clock,
     metrics::NodeMetrics,
     node_logic::{
-        NodeSettings, SessionPolicy,
+        SessionPolicy,
         lifecycle::{
             history::Summary,
             open::{OpenOptions, OpenedNode},
@@ -28,26 +26,17 @@ use crate::{
         handle_parts::{Adapter, HandleParts},
         queue_budget::QueueBudget,
     },
-    standalone::{
-        entry_recovery::EntryRecovery,
-        running::{Dedicated, Sources, Standalone},
-    },
+    standalone::running::{Dedicated, Sources, Standalone},
     storage::snapshot_files::DirSnapshots,
     transport::{Inbox, Local, Transport},
 };
 
 /// A recovered and validated node that is not running yet.
-#[expect(clippy::struct_excessive_bools, reason = "the settings are independent")]
 pub(super) struct Ready<S: StateMachine> {
-    pub(super) config: Config,
-    pub(super) settings: NodeSettings,
+    pub(super) options: OpenOptions,
     pub(super) has_strict_log_limit: bool,
     pub(super) has_disk_reserve: bool,
-    pub(super) requires_two_copies: bool,
-    pub(super) yields_when_slow: bool,
-    pub(super) applies_early: bool,
     pub(super) is_sole_founder: bool,
-    pub(super) entry_recovery: EntryRecovery,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) listen: String,
     pub(super) opened: Opened<S>,
@@ -63,12 +52,12 @@ pub(super) struct Ready<S: StateMachine> {
 
 impl<S: StateMachine> Ready<S> {
     pub(super) async fn start(self, transport: Box<dyn Transport>) -> Result<Raft<S>, StartError> {
-        let Self { config, settings, clock, listen, opened, group, span, .. } = self;
+        let Self { options, clock, listen, opened, group, span, .. } = self;
         let Opened { identity, log, known_stores, guard, stored, start, .. } = opened;
         let snapshots = stored.snapshots.clone();
         let identity =
             NodeIdentity { id: identity.node, cluster: identity.cluster, store: identity.store };
-        let has_had_peers = !known_stores.is_empty();
+        let config = &options.config;
         let queue_budget = Arc::new(QueueBudget::new(config.uncommitted_bytes_max));
         let (inbox, outlet) = Inbox::new();
         let local = Local {
@@ -79,21 +68,9 @@ impl<S: StateMachine> Ready<S> {
             membership: newest_membership(&stored.recovered)?,
             known_stores: Arc::clone(&known_stores),
             snapshots: snapshots.clone().map(|files| Arc::new(DirSnapshots(files)) as _),
-            message_bytes_max: message_bytes_max(&config),
+            message_bytes_max: message_bytes_max(config),
         };
         let heartbeat_interval = config.heartbeat_interval;
-        let options = OpenOptions {
-            config,
-            settings,
-            has_had_peers,
-            requires_two_copies: self.requires_two_copies,
-            yields_when_slow: self.yields_when_slow,
-            applies_early: self.applies_early,
-            narrows_read_rounds: true,
-            reporting: Reporting::Periodic,
-            apply_before: self.entry_recovery.apply_before,
-            traces_replay: self.entry_recovery.traces_replay,
-        };
         let OpenedNode { node, applier } =
             stored.open(start, options, clock.now()).map_err(StartError::Restore)?;
         guard.publish(Summary::of(node.core()));
@@ -128,6 +105,7 @@ impl<S: StateMachine> Ready<S> {
         let group = Standalone::new(driver, resources, sources, known_stores, guard);
         tokio::spawn(group.run(clock).instrument(span.clone()));
         let Self { session_policy, extension, application, context, .. } = self;
+        let extension = AssertUnwindSafe(extension);
         let raft =
             Raft::new(HandleParts { record, session_policy, extension, application, ..handle });
         OwnContext::spawn(context, &raft, inbox, span).await;

@@ -9,7 +9,7 @@ mod threads;
 
 use std::{collections::BTreeSet, io, sync::Arc};
 
-use kontiki_raft::{Config, Membership, Recovered, RestoreError};
+use kontiki_raft::{Config, Index, Membership, Recovered, Reporting, RestoreError};
 use tracing::{Instrument, Span};
 
 use self::{context::OwnContext, disks::Disks, identity::Network, launch::Ready};
@@ -19,7 +19,11 @@ use crate::{
     machine::snapshots::Sessions,
     node_logic::{
         SessionPolicy,
-        lifecycle::{lineage::hash, open::node_settings, reservation::twins, seeds::Settings},
+        lifecycle::{
+            lineage::hash,
+            open::{OpenOptions, node_settings},
+            seeds::Settings,
+        },
     },
     transport::{group_span, isolation::isolatable},
 };
@@ -67,7 +71,7 @@ impl<S: StateMachine> Builder<S> {
         let seeds = self.seed_settings()?;
         self.limit_exposure().await?;
         self.check_restore().await?;
-        let entry_recovery = self.entry_recovery()?;
+        let apply_before = self.apply_limit()?;
         let keeps_identity = (self.join.is_some() || seeds.is_some()) && self.log_store.is_some();
         // A joining node adopts the policy recorded in the log.
         let session_policy = sessions.is_some().then(|| match self.join {
@@ -81,8 +85,7 @@ impl<S: StateMachine> Builder<S> {
         let restore = self.take_restore(request.node, network.reported_origin()).await?;
         self.config.id = request.node;
         let clock = self.clock.take().unwrap_or_else(|| Arc::new(MonotonicClock::new()));
-        let can_save = self.data_dir.is_some();
-        let settings = node_settings(&self.config, self.request_timeout, self.compaction, can_save);
+        let options = self.open_options(apply_before);
         let disks = Disks {
             disk: self.disk,
             dir: self.data_dir,
@@ -102,20 +105,14 @@ impl<S: StateMachine> Builder<S> {
         let opened = blocking(open).await??;
         let membership = newest_membership(&opened.stored.recovered)?;
         warn_if_outgrown(is_sole_founder, &membership);
-        warn_of_twins(&membership);
         if let Network::Tcp(tcp) = &mut network {
             opened.check_place(tcp, token_to_join).await?;
         }
         let ready = Ready {
-            config: self.config,
-            settings,
+            options: OpenOptions { has_had_peers: !opened.known_stores.is_empty(), ..options },
             has_strict_log_limit: self.has_strict_log_limit,
             has_disk_reserve: self.has_disk_reserve,
-            requires_two_copies: self.requires_two_copies,
-            yields_when_slow: self.yields_when_slow,
-            applies_early: self.applies_early,
             is_sole_founder,
-            entry_recovery,
             clock,
             listen,
             opened,
@@ -127,6 +124,23 @@ impl<S: StateMachine> Builder<S> {
             span,
         };
         ready.start(isolatable(network.into_transport(), self.isolation)).await
+    }
+
+    fn open_options(&self, apply_before: Option<Index>) -> OpenOptions {
+        let can_save = self.data_dir.is_some();
+        let settings = node_settings(&self.config, self.request_timeout, self.compaction, can_save);
+        OpenOptions {
+            config: self.config.clone(),
+            settings,
+            has_had_peers: false, // known once the data directory is open
+            requires_two_copies: self.requires_two_copies,
+            yields_when_slow: self.yields_when_slow,
+            applies_early: self.applies_early,
+            narrows_read_rounds: true,
+            reporting: Reporting::Periodic,
+            apply_before,
+            traces_replay: self.is_database,
+        }
     }
 
     fn seed_generators(&mut self) -> Result<(), StartError> {
@@ -172,17 +186,6 @@ fn warn_if_outgrown(is_sole_founder: bool, membership: &Membership) {
             "`bootstrap` or `seeds` lists only this node, but the cluster has grown. After a loss of its \
              disk, it would bootstrap a new cluster and accept writes until a peer fences it; \
              list three seeds instead, or use `join`",
-        );
-    }
-}
-
-fn warn_of_twins(membership: &Membership) {
-    if let Some((one, other)) = twins(membership) {
-        tracing::warn!(
-            %one, %other,
-            "two members have the same store ID, because they were cloned from an image on which a \
-             node had run. Under version 0.1.3, a reimaged node would return as its old voter and \
-             could lose acknowledged writes; upgrade the image, or remove the data directory from it",
         );
     }
 }

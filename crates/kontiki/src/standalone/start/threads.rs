@@ -13,17 +13,19 @@ use tracing::Span;
 use crate::{
     StateMachine,
     clock::MonotonicClock,
+    machine::snapshots,
     metrics::log_sync_seconds,
-    node_logic::{Applier, ApplierParts, status::NodeIdentity},
+    node_logic::{Applier, ApplierParts, StoredRead, status::NodeIdentity},
     runtime::{
         driver::WorkerEvent,
         worker::{CancelOnDrop, WorkersBuilder},
     },
     standalone::{
         apply_thread::{self, ApplyWorker, apply_thread},
-        log_thread::{self, LogJobs, LogLoop, Space, run_log, run_stored_reads, run_upkeep},
+        log_thread::{
+            self, LogJobs, LogRunner, Space, TimedLog, UPKEEP_BYTES, run_log, run_upkeep,
+        },
         running::Threads,
-        snapshot_thread::run_snapshots,
     },
 };
 
@@ -57,7 +59,6 @@ impl<'a, R: Send + 'static> Spawner<'a, R> {
             writer.adapt_to_disk(false); // before preallocation takes the space of a snapshot
         }
         let (log, jobs) = std_mpsc::channel();
-        let (stored, stored_jobs) = std_mpsc::channel();
 
         let events = self.events.clone();
         let space = Arc::new(Space::new(events.clone()));
@@ -72,22 +73,21 @@ impl<'a, R: Send + 'static> Spawner<'a, R> {
         };
         let syncs = log_sync_seconds(self.identity.id, self.group);
         let of_machine = Arc::clone(&space);
-        let log_loop = LogLoop { log: writer, jobs, events, space, upkeep: wake_upkeep, syncs };
+        let timed = TimedLog { log: writer, syncs };
         let (log_thread, runner) = std_mpsc::channel();
         let directory = self.workers.directory().clone();
         self.spawn(log_thread::PART, move || run_log(&runner, &directory))?;
-        let runner = log_loop.into_runner().with_reserve(has_reserve.then_some(S::needs_no_space));
+        let runner = LogRunner::new(timed, jobs, events, space, wake_upkeep, UPKEEP_BYTES)
+            .with_reserve(has_reserve.then_some(S::needs_no_space));
         let log = LogJobs::new(runner, log, log_thread);
-        let (tell, log_reader) = (self.events.clone(), Arc::clone(&parts.log));
-        self.spawn("reads", move || run_stored_reads(&log_reader, &stored_jobs, &tell))?;
+        let log_reader = Arc::clone(&parts.log);
+        let stored = self.serve("reads", move |read: StoredRead| read.run(&*log_reader))?;
 
+        // Snapshot files are written while commands continue to apply.
         let writer = match parts.snapshots.clone() {
             None => None,
             Some(files) => {
-                let (writer, frozen) = std_mpsc::channel();
-                let tell = self.events.clone();
-                self.spawn("snapshot", move || run_snapshots(&files, &frozen, &tell))?;
-                Some(writer)
+                Some(self.serve("snapshot", move |frozen| snapshots::write(&files, frozen))?)
             }
         };
         let (apply, thread) = apply_thread(ApplyWorker {
@@ -103,6 +103,21 @@ impl<'a, R: Send + 'static> Spawner<'a, R> {
         self.spawn(apply_thread::PART, move || thread.run())?;
         let cancellation = CancelOnDrop(apply.cancellation.clone());
         Ok(Threads { cancellation, log, apply, stored, workers: self.workers.build() })
+    }
+
+    /// Spawns a thread that reports the result of each job, until the returned sender is dropped.
+    fn serve<J: Send + 'static, T: Into<WorkerEvent<R>>>(
+        &mut self,
+        part: &'static str,
+        run: impl Fn(J) -> T + Send + 'static,
+    ) -> io::Result<std_mpsc::Sender<J>> {
+        let (sender, jobs) = std_mpsc::channel();
+        let events = self.events.clone();
+        // A send fails once the node has stopped, and the remaining jobs are then skipped.
+        self.spawn(part, move || {
+            drop(jobs.iter().try_for_each(|job| events.send(run(job).into())));
+        })?;
+        Ok(sender)
     }
 
     fn spawn(&mut self, part: &'static str, run: impl FnOnce() + Send + 'static) -> io::Result<()> {

@@ -7,16 +7,14 @@ mod workers;
 
 use std::{
     fmt,
+    panic::AssertUnwindSafe,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
 };
 
-use kontiki_raft::{
-    Bytes, Extension, Health, Input, NodeId, RaftCore, Redundancy, RestoreError, Status, Term,
-    Timestamp,
-};
+use kontiki_raft::{Bytes, Input, NodeId, RaftCore, RestoreError, Status, Term, Timestamp};
 
 use crate::{
     Applied, Fault, ProposeError, Raft, StateMachine,
@@ -103,7 +101,7 @@ impl<S: StateMachine> SteppedNode<S> {
         let session_policy =
             stored.sessions.is_some().then(|| SessionPolicy::new(builder.session_limits));
         let stored = StoredNode { machine: builder.machine, ..stored };
-        let extension = builder.extension;
+        let extension = AssertUnwindSafe(builder.extension);
         let complete = |handle| HandleParts { session_policy, extension, ..handle };
         let (node, applier) = Self::open_with(stored, start, options, identity, now, complete)?;
         (builder.on_start)(&node.raft);
@@ -113,11 +111,6 @@ impl<S: StateMachine> SteppedNode<S> {
     /// Makes the node act like a release without fast failover.
     pub fn disable_fast_failover(&mut self) {
         self.driver.node.control().allow_fast_failover(false);
-    }
-
-    /// Returns the node's identity.
-    pub fn identity(&self) -> NodeIdentity {
-        self.driver.identity
     }
 
     /// Returns the application's handle.
@@ -181,6 +174,8 @@ impl<S: StateMachine> SteppedNode<S> {
             Input::SnapshotReceived { from, meta } => Notice::SnapshotReceived { from, meta },
             Input::SnapshotSent { to, session, sent } => Notice::SnapshotSent { to, session, sent },
             Input::PeerStore { id, store } => Notice::PeerStore { id, store },
+            Input::Extension { from, extension } => Notice::Extension { from, extension },
+            Input::PeerExited { id } => Notice::Exited(id),
             input => return self.driver.node.handle(now, input),
         };
         self.driver.on_notice(now, notice);
@@ -189,21 +184,6 @@ impl<S: StateMachine> SteppedNode<S> {
     /// Delivers a peer's state hashes.
     pub fn on_hashes(&mut self, now: Timestamp, from: NodeId, hashes: Vec<AppliedHash>) {
         self.driver.on_notice(now, Notice::Hashes { from, hashes });
-    }
-
-    /// Delivers a peer's extension.
-    pub fn on_extension(&mut self, now: Timestamp, from: NodeId, extension: Extension) {
-        self.driver.on_notice(now, Notice::Extension { from, extension });
-    }
-
-    /// Returns [`Status::health`](crate::Status::health).
-    pub fn health(&self) -> Option<Health> {
-        self.driver.node.core().health()
-    }
-
-    /// Delivers evidence that a peer's process has exited.
-    pub fn on_peer_exited(&mut self, now: Timestamp, id: NodeId) {
-        self.driver.on_notice(now, Notice::Exited(id));
     }
 
     /// Reports that `peer` cannot write the snapshot that was sent to it.
@@ -219,11 +199,6 @@ impl<S: StateMachine> SteppedNode<S> {
     /// Returns [`Status::disputed_peer`](crate::Status::disputed_peer).
     pub fn disputed_peer(&self, now: Timestamp) -> Option<NodeId> {
         self.driver.disputed_peer(now)
-    }
-
-    /// Returns [`Status::awaited_founders`](crate::Status::awaited_founders).
-    pub fn awaited_founders(&self) -> &[NodeId] {
-        self.driver.node.core().awaited_founders()
     }
 
     /// Makes the node act as if its settings listed only itself.
@@ -246,14 +221,9 @@ impl<S: StateMachine> SteppedNode<S> {
         self.driver.node.status()
     }
 
-    /// Returns the core, which the identity rules observe.
+    /// Returns the core, which the simulator's checks observe.
     pub fn core(&self) -> &RaftCore {
         self.driver.node.core()
-    }
-
-    /// Returns the state of a cluster with a witness.
-    pub fn redundancy(&self) -> Redundancy {
-        self.driver.node.core().redundancy()
     }
 
     /// Returns the divergence detector.

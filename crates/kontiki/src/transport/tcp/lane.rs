@@ -6,7 +6,7 @@
 use std::{
     io,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
     },
     time::Duration,
@@ -38,6 +38,7 @@ use super::{
 use crate::{
     codec::{self, frame},
     node_logic::lifecycle::{history::History, lineage::Lineage},
+    platform::lock,
     transport::{Backlog, Lane, message_bytes},
 };
 
@@ -441,10 +442,6 @@ impl LaneTask {
 
 /// The lane has been closed.
 struct LaneClosed;
-
-fn lock(reverse_path: &Mutex<Option<ReversePath>>) -> MutexGuard<'_, Option<ReversePath>> {
-    reverse_path.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// A transport-level frame that is not delivered to the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

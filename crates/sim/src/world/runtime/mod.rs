@@ -166,7 +166,7 @@ impl World {
         if let Ok(extension) = kontiki::codec::decode_extension(bytes.clone()) {
             let now = self.now;
             let process = self.process(id)?;
-            process.node.on_extension(process.clock.at(now), from, extension);
+            process.node.handle(process.clock.at(now), Input::Extension { from, extension });
             return Ok(());
         }
         let message = kontiki::codec::decode(bytes)
@@ -248,7 +248,7 @@ impl World {
             self.note(Note::Committed { node: id, upto: status.commit_index });
         }
         self.invariants.observe(&status)?;
-        self.invariants.observe_redundancy(&status, &process.node.redundancy())?;
+        self.invariants.observe_redundancy(&status, &process.node.core().redundancy())?;
         self.observe_lease(id, lease.filter(|&until| now < until))?;
         if commits { self.record_commits() } else { Ok(()) }
     }

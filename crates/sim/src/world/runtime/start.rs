@@ -55,7 +55,7 @@ impl Found {
         world: &World,
     ) -> Process {
         let Self { clock, node, log, apply_reader, snapshots, log_start, membership } = self;
-        let store = node.identity().store;
+        let store = node.raft().identity().store;
         let applier = Applier::with_window(parts, WINDOW);
         let upkeep_bytes =
             usize::try_from(world.setup.log.segment_bytes / 16).unwrap_or(usize::MAX);

@@ -278,7 +278,7 @@ impl<A: App> World<A> {
                     .handle(now, Input::Message { from, message: envelope.message });
             }
             Packet::Extension(to, extension) => {
-                self.reach(sender, to)?.node.on_extension(now, from, extension);
+                self.reach(sender, to)?.node.handle(now, Input::Extension { from, extension });
             }
             Packet::Hashes(hashes) => {
                 for to in 1..=self.size {
