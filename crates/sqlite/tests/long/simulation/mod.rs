@@ -17,7 +17,7 @@ use std::{env, ops::Range};
 pub(crate) fn seeds(quick: u64) -> Range<u64> {
     let number = |text: &str| text.parse::<u64>().unwrap();
     match env::var("KONTIKI_SEED") {
-        Ok(seeds) if let Some((from, to)) = seeds.split_once("..") => number(from)..number(to),
+        Ok(ref seeds) if let Some((from, to)) = seeds.split_once("..") => number(from)..number(to),
         Ok(seed) => number(&seed)..number(&seed) + 1,
         Err(_) if env::var_os("KONTIKI_SLOW_TESTS").is_some() => 0..1_000,
         Err(_) => 0..quick,
