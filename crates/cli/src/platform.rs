@@ -51,6 +51,13 @@ pub(crate) fn lock_memory() -> io::Result<()> {
     Ok(mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT)?)
 }
 
+/// Undoes [`lock_memory`].
+pub(crate) fn unlock_memory() {
+    // It fails only if the process is being killed.
+    #[cfg(target_os = "linux")]
+    rustix::mm::munlockall().unwrap_or_default();
+}
+
 /// Whether the process has `CAP_IPC_LOCK`, which has no effect in a user namespace.
 #[cfg(target_os = "linux")]
 fn may_lock_any_amount() -> bool {

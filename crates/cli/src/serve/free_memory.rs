@@ -5,20 +5,33 @@
 //! server would retain the memory of its last requests, and a busy one more than the reserve of its
 //! memory limit holds. A dedicated thread therefore collects periodically.
 //!
-//! The options are chosen at startup. With `--memory-mlock`, a member whose limit is raised above
-//! 1 GiB must be restarted, or it can exceed `vm.max_map_count`.
+//! The kernel refuses to purge locked memory, and mimalloc does not try again. With `--memory-mlock`,
+//! memory is therefore purged only by [`purge_locked`].
 
-use std::{ffi::c_long, io, thread, time::Duration};
+use std::{
+    ffi::c_long,
+    io,
+    sync::Mutex,
+    thread,
+    time::{Duration, Instant},
+};
 
 use mimalloc::sys;
 
-/// Below this memory limit, the [retention](Retention) is short.
+use super::memory_lock;
+use crate::platform;
+
+/// Below this memory limit, the [retention](Retention) is short. Above it, locked memory is not returned,
+/// because locking it again would take too long.
 const SMALL_LIMIT_BYTES: u64 = 2 << 30;
 
-/// Locked memory returns to the system only if it is unmapped. Up to this memory limit, each page of
-/// the allocator is mapped separately. A page of 64 KiB then takes three mappings, of which the kernel
-/// allows 65,530 by default.
-const UNMAPPED_LIMIT_BYTES_MAX: u64 = 1 << 30;
+/// A purge of locked memory delays page faults, so the pause after it is this many times as long, and at
+/// least the minimum.
+const LOCKED_PAUSE_FACTOR: u32 = 100;
+const LOCKED_PAUSE_MIN: Duration = Duration::from_secs(1);
+
+/// A delay in milliseconds, or a size in KiB, that is never reached.
+const NEVER: c_long = 1 << 30;
 
 /// How many partly used pages of one size a thread takes back when it frees a block in them. Whatever
 /// other threads free there later stays resident until that thread allocates again. After a large
@@ -54,7 +67,7 @@ impl Retention {
 /// Configures the allocator for the member's memory limit, and starts the thread that purges.
 ///
 /// mimalloc reads each of these options whenever it uses it, so they may change after `main` starts.
-pub(super) fn start(limit_flag: Option<u64>, locks_memory: bool) -> io::Result<Retention> {
+pub(super) fn start(limit_flag: Option<u64>, is_locked: bool) -> io::Result<Retention> {
     let limit = kontiki_server::detected_hard_limit().map_or(u64::MAX, |available| {
         limit_flag.filter(|bytes| *bytes != 0).unwrap_or(available).min(available)
     });
@@ -65,18 +78,37 @@ pub(super) fn start(limit_flag: Option<u64>, locks_memory: bool) -> io::Result<R
     if retention == Retention::Short {
         mimalloc::option_set(sys::mi_option_page_max_reclaim, RECLAIMED_PAGES);
     }
-    let unmaps_freed_memory = locks_memory && limit <= UNMAPPED_LIMIT_BYTES_MAX;
-    if unmaps_freed_memory {
-        mimalloc::option_set_enabled(sys::mi_option_disallow_arena_alloc, true);
+    let purges_locked = is_locked && retention == Retention::Short;
+    if purges_locked {
+        mimalloc::option_set(sys::mi_option_purge_delay, NEVER);
+        mimalloc::option_set(sys::mi_option_arena_purge_immediate_size, NEVER);
     }
-    kontiki_server::register_allocator(purge, unmaps_freed_memory);
+    let purge = if purges_locked { purge_locked } else { purge };
+    kontiki_server::register_allocator(purge, purges_locked);
+    let pause = move |took: Duration| match purges_locked {
+        true => LOCKED_PAUSE_MIN.max(took * LOCKED_PAUSE_FACTOR),
+        false => retention.purge_interval(),
+    };
     thread::Builder::new().name("free-memory".into()).spawn(move || {
+        let mut took = Duration::ZERO;
         loop {
-            thread::sleep(retention.purge_interval());
+            thread::sleep(pause(took));
+            let started = Instant::now();
             purge();
+            took = started.elapsed();
         }
     })?;
     Ok(retention)
+}
+
+/// Returns all freed memory, and unlocks the process for that moment.
+fn purge_locked() {
+    // Another purge would lock the memory in the middle of this one.
+    static TURN: Mutex<()> = Mutex::new(());
+    let _turn = TURN.lock();
+    platform::unlock_memory();
+    mimalloc::collect(true);
+    memory_lock::lock();
 }
 
 /// Returns the memory whose delay has passed, whichever thread has freed it.

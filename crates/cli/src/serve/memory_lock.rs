@@ -4,9 +4,10 @@ use std::io;
 
 use crate::platform;
 
-/// Locks all current and future memory.
-pub(super) fn lock() {
-    match platform::lock_memory() {
+/// Locks all current and future memory, and returns whether that has succeeded.
+pub(super) fn lock() -> bool {
+    let result = platform::lock_memory();
+    match &result {
         Ok(()) => {}
         Err(error) if error.kind() == io::ErrorKind::Unsupported => {
             tracing::warn!("--memory-mlock: this system cannot lock memory; remove the flag");
@@ -17,4 +18,5 @@ pub(super) fn lock() {
              LimitMEMLOCK=infinity for the service or grant CAP_IPC_LOCK",
         ),
     }
+    result.is_ok()
 }

@@ -70,11 +70,9 @@ pub(crate) fn run(args: &ServeArgs) -> Result<(), Failure> {
         }
         password => password?,
     };
-    let retention = free_memory::start(options.memory_limit_bytes, args.locks_memory())
-        .map_err(Failure::new)?;
-    if args.locks_memory() {
-        memory_lock::lock();
-    }
+    let is_locked = args.locks_memory() && memory_lock::lock();
+    let retention =
+        free_memory::start(options.memory_limit_bytes, is_locked).map_err(Failure::new)?;
     // A witness serves no requests.
     let audit = if args.witness { None } else { args.audit.start(&config.name)? };
     options.audit_log = audit.as_ref().map(|(log, _)| log.clone());

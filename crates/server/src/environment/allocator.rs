@@ -6,14 +6,14 @@ static ALLOCATOR: OnceLock<Allocator> = OnceLock::new();
 
 struct Allocator {
     purge: fn(),
-    unmaps_freed_memory: bool,
+    purges_locked_memory: bool,
 }
 
 /// Describes the global allocator to every server of this process. Only the first call has an effect.
 ///
-/// `purge` returns freed memory to the kernel. Locked memory is returned only if the allocator unmaps it.
-pub fn register_allocator(purge: fn(), unmaps_freed_memory: bool) {
-    ALLOCATOR.get_or_init(|| Allocator { purge, unmaps_freed_memory });
+/// `purge` returns freed memory to the kernel.
+pub fn register_allocator(purge: fn(), purges_locked_memory: bool) {
+    ALLOCATOR.get_or_init(|| Allocator { purge, purges_locked_memory });
 }
 
 /// Does nothing in a program that has registered no allocator.
@@ -23,6 +23,6 @@ pub(crate) fn purge() {
     }
 }
 
-pub(crate) fn unmaps_freed_memory() -> bool {
-    ALLOCATOR.get().is_some_and(|allocator| allocator.unmaps_freed_memory)
+pub(crate) fn purges_locked_memory() -> bool {
+    ALLOCATOR.get().is_some_and(|allocator| allocator.purges_locked_memory)
 }

@@ -96,9 +96,9 @@ fn unreclaimable_bytes(status: &str) -> Option<u64> {
         let line = status.lines().find_map(|line| line.strip_prefix(name))?;
         line.split_whitespace().next()?.parse().ok()
     };
-    // Locked pages stay resident after they are freed, unless the allocator unmaps them. The size of
+    // Locked pages stay resident after they are freed, unless the purge unlocks them. The size of
     // the process is then only its peak.
-    if field("RssAnon:") <= field("VmLck:") && !allocator::unmaps_freed_memory() {
+    if field("RssAnon:") <= field("VmLck:") && !allocator::purges_locked_memory() {
         return None;
     }
     let others: u64 = ["RssShmem:", "VmSwap:", "VmPTE:"].into_iter().filter_map(field).sum();
