@@ -38,24 +38,28 @@ pub(crate) fn disable_huge_pages() {
 /// Locks all current and future memory.
 #[cfg(target_os = "linux")]
 pub(crate) fn lock_memory() -> io::Result<()> {
-    use rustix::{
-        mm::{MlockAllFlags, mlockall},
-        process::{Resource, Rlimit, getrlimit, setrlimit},
-    };
+    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
     // Under a finite limit, locking could succeed now and make later allocations fail.
     if getrlimit(Resource::Memlock).current.is_some() && !may_lock_any_amount() {
         setrlimit(Resource::Memlock, Rlimit { current: None, maximum: None })?;
     }
-    // Lock each page on first use, instead of populating all mappings.
+    lock_all()
+}
+
+/// Locks each page on first use, instead of populating all mappings.
+#[cfg(target_os = "linux")]
+fn lock_all() -> io::Result<()> {
+    use rustix::mm::{MlockAllFlags, mlockall};
     Ok(mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT)?)
 }
 
-/// Undoes [`lock_memory`].
-pub(crate) fn unlock_memory() {
-    // It fails only if the process is being killed.
-    #[cfg(target_os = "linux")]
-    rustix::mm::munlockall().unwrap_or_default();
+/// Suspends a successful [`lock_memory`] while `work` runs.
+#[cfg(target_os = "linux")]
+pub(crate) fn with_unlocked_memory(work: fn()) -> io::Result<()> {
+    rustix::mm::munlockall()?;
+    work();
+    lock_all()
 }
 
 /// Whether the process has `CAP_IPC_LOCK`, which has no effect in a user namespace.
@@ -74,6 +78,11 @@ fn may_lock_any_amount() -> bool {
 #[cfg(not(target_os = "linux"))]
 pub(crate) fn lock_memory() -> io::Result<()> {
     Err(io::ErrorKind::Unsupported.into())
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(crate) fn with_unlocked_memory(_: fn()) -> io::Result<()> {
+    lock_memory()
 }
 
 /// Makes a file durable. On macOS, std uses `F_FULLFSYNC`, which SMB shares do not support.

@@ -11,24 +11,24 @@
 use std::{
     ffi::c_long,
     io,
-    sync::Mutex,
+    sync::{Mutex, PoisonError},
     thread,
     time::{Duration, Instant},
 };
 
 use mimalloc::sys;
 
-use super::memory_lock;
 use crate::platform;
 
 /// Below this memory limit, the [retention](Retention) is short. Above it, locked memory is not returned,
 /// because locking it again would take too long.
 const SMALL_LIMIT_BYTES: u64 = 2 << 30;
 
-/// A purge of locked memory delays page faults, so the pause after it is this many times as long, and at
-/// least the minimum.
-const LOCKED_PAUSE_FACTOR: u32 = 100;
-const LOCKED_PAUSE_MIN: Duration = Duration::from_secs(1);
+const LOCKED_INTERVAL: Duration = Duration::from_secs(1);
+
+/// After a purge, the memory stays locked this many times as long, up to the maximum.
+const LOCKED_FACTOR: u32 = 20;
+const LOCKED_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// A delay in milliseconds, or a size in KiB, that is never reached.
 const NEVER: c_long = 1 << 30;
@@ -85,30 +85,28 @@ pub(super) fn start(limit_flag: Option<u64>, is_locked: bool) -> io::Result<Rete
     }
     let purge = if purges_locked { purge_locked } else { purge };
     kontiki_server::register_allocator(purge, purges_locked);
-    let pause = move |took: Duration| match purges_locked {
-        true => LOCKED_PAUSE_MIN.max(took * LOCKED_PAUSE_FACTOR),
-        false => retention.purge_interval(),
-    };
+    let interval = if purges_locked { LOCKED_INTERVAL } else { retention.purge_interval() };
     thread::Builder::new().name("free-memory".into()).spawn(move || {
-        let mut took = Duration::ZERO;
         loop {
-            thread::sleep(pause(took));
-            let started = Instant::now();
+            thread::sleep(interval);
             purge();
-            took = started.elapsed();
         }
     })?;
     Ok(retention)
 }
 
-/// Returns all freed memory, and unlocks the process for that moment.
+/// Returns all freed memory, and unlocks the process meanwhile. Does nothing soon after another purge.
 fn purge_locked() {
-    // Another purge would lock the memory in the middle of this one.
-    static TURN: Mutex<()> = Mutex::new(());
-    let _turn = TURN.lock();
-    platform::unlock_memory();
-    mimalloc::collect(true);
-    memory_lock::lock();
+    static NOT_BEFORE: Mutex<Option<Instant>> = Mutex::new(None);
+    let mut not_before = NOT_BEFORE.lock().unwrap_or_else(PoisonError::into_inner);
+    let started = Instant::now();
+    if Some(started) < *not_before {
+        return;
+    }
+    if let Err(error) = platform::with_unlocked_memory(|| mimalloc::collect(true)) {
+        tracing::warn!(%error, "--memory-mlock: cannot lock the memory again; retrying");
+    }
+    *not_before = Some(Instant::now() + LOCKED_TIME_MAX.min(started.elapsed() * LOCKED_FACTOR));
 }
 
 /// Returns the memory whose delay has passed, whichever thread has freed it.
