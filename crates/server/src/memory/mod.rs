@@ -17,7 +17,7 @@
 //!
 //! - Without a measurement, the upper bounds apply, and the holes that deleted keys leave are not
 //!   counted. This is the case on macOS, in an embedded server with an explicit limit and without
-//!   `owns_process`, and with `--memory-mlock` above 1 GiB.
+//!   `owns_process`, and with `--memory-mlock` from 2 GiB on.
 //! - The kernel's socket buffers and the connections to `--listen-metrics-urls` are not charged.
 //! - A hash or the first scan of a backup delays compaction. If the data is replaced meanwhile, the
 //!   member can be blocked although its peers have the same limit.
