@@ -438,7 +438,8 @@ pub trait SnapshotWriter: Send + 'static {
     ///
     /// `write_to` then only supplies the checksums, and the view must return the same bytes for as long
     /// as it exists. The view is lost in a restart, but the log is purged up to the snapshot.
-    /// **Return one only after the state up to this snapshot is durable.**
+    /// **Return one only after the state up to this snapshot is durable.** The node drops the view once
+    /// no follower awaits it.
     ///
     /// The node verifies each read against those checksums, and creates another snapshot after a
     /// mismatch. `write_to` should therefore detect corruption of its source. An in-memory state

@@ -41,7 +41,7 @@ pub use snapshots::transfer;
 pub use crate::machine::{
     applied_hash::AppliedHash,
     sessions::SessionPolicy,
-    snapshots::{Frozen, Reply, SessionCodec, Sessions},
+    snapshots::{Frozen, Reply, SessionCodec, Sessions, WrittenSnapshot},
 };
 pub use crate::storage::snapshot_files::DirSnapshots;
 pub use kontiki_log::last_entry;

@@ -243,6 +243,12 @@ impl Snapshots {
         self.state().files.contains_key(&key(last))
     }
 
+    /// Returns whether the snapshot that ends at `last` is a [view](Self::begin_view).
+    #[must_use]
+    pub fn is_view(&self, last: EntryId) -> bool {
+        self.state().views.contains_key(&key(last))
+    }
+
     /// Returns all snapshots, oldest first.
     #[must_use]
     pub fn list(&self) -> Vec<SnapshotInfo> {

@@ -1,7 +1,7 @@
 //! Removes snapshot files that the store has superseded.
 //!
-//! While its disk has space, the Raft node keeps and sends its latest snapshot for as long as its
-//! log continues from it. That snapshot may be far larger than the current data, so a restart
+//! While its disk has space, the Raft node keeps and sends its latest snapshot file for as long as
+//! its log continues from it. That snapshot may be far larger than the current data, so a restart
 //! removes it, together with any partly received one.
 
 use std::path::Path;

@@ -5,6 +5,7 @@
 //! | A snapshot is removed when | Decided by |
 //! | --- | --- |
 //! | a persistent state machine has made its contents durable | `Retention::removal`, and [`is_superseded_at_startup`] |
+//! | it is only a view of a persistent state machine, and no follower awaits it | `Retention::removal` |
 //! | the log no longer continues from it, and it is not the newest | `Retention::removal` |
 //! | the disk is too full for the next one, and a newer one is intact | `Retention::fallback_removal`, and [`remove_fallback`] |
 //! | the node has diverged | [`discard_diverged`] |
@@ -62,6 +63,8 @@ pub(crate) struct Storage {
     pub(crate) is_installing: bool,
     /// Whether a responsive follower needs a snapshot.
     pub(crate) is_snapshot_awaited: bool,
+    /// Whether a follower needs a snapshot, and has been responsive so recently that it may return.
+    pub(crate) is_view_awaited: bool,
 }
 
 /// How to free the space of entries.
@@ -92,6 +95,8 @@ pub(crate) struct Retention {
     unflushed_since: Option<Timestamp>,
     /// Counts the backups that have yet to open their snapshot. Each holds a clone.
     holds: Arc<()>,
+    /// The last index of the newest snapshot that is only a view.
+    view: Option<Index>,
     removes_stale: bool,
     stale_removed_upto: Index,
     last_fallback_removal: Option<FallbackRemoval>,
@@ -110,6 +115,7 @@ impl Retention {
             is_in_memory,
             unflushed_since: None,
             holds: Arc::new(()),
+            view: None,
             removes_stale: false,
             stale_removed_upto: Index::ZERO,
             last_fallback_removal: None,
@@ -128,6 +134,11 @@ impl Retention {
     /// Enables [`Removal::Stale`].
     pub(crate) fn remove_stale_snapshots(&mut self) {
         self.removes_stale = true;
+    }
+
+    /// Records that the snapshot that ends at `last` is a view.
+    pub(crate) fn on_view(&mut self, last: Index) {
+        self.view = self.view.max(Some(last));
     }
 
     /// Records that the state machine has made more entries durable.
@@ -185,7 +196,10 @@ impl Retention {
 
     /// A cheap precondition of [`removal`](Self::removal), given the newest snapshot.
     pub(crate) fn may_remove(&self, snapshot: Index) -> bool {
-        (self.may_be_superseded(snapshot) || self.may_have_stale(snapshot)) && !self.is_held()
+        let has_candidate = self.may_be_superseded(snapshot)
+            || self.view.is_some()
+            || self.may_have_stale(snapshot);
+        has_candidate && !self.is_held()
     }
 
     fn may_be_superseded(&self, snapshot: Index) -> bool {
@@ -201,7 +215,10 @@ impl Retention {
         if !self.may_remove(storage.snapshot) {
             None
         } else if self.is_superseded(storage) {
+            self.view.take_if(|view| *view <= storage.snapshot);
             Some(Removal::Superseded(storage.snapshot))
+        } else if let Some(view) = self.view.take_if(|view| is_view_unneeded(*view, storage)) {
+            Some(Removal::Superseded(view))
         } else {
             self.take_stale(storage).map(Removal::Stale)
         }
@@ -249,6 +266,16 @@ impl Retention {
         self.last_fallback_removal = Some(FallbackRemoval { newest, retry_at });
         Some(newest)
     }
+}
+
+/// A view keeps the state machine's deleted files open, and another one is cheap to create.
+fn is_view_unneeded(view: Index, storage: &Storage) -> bool {
+    // Until the flush is reported, the view is what allows the log to be purged.
+    view <= storage.flushed
+        && !storage.is_view_awaited
+        // The removal includes older snapshots, one of which may be needed to restore the state.
+        && !storage.is_installing
+        && !storage.is_state_corrupt
 }
 
 /// Returns whether a node that is not running can do without the complete or partly received
@@ -424,6 +451,34 @@ mod tests {
             assert_eq!(retention.removal(&storage), with_stale, "row {row}, with stale ones");
             let again = retention.removal(&storage);
             assert!(!matches!(again, Some(Removal::Stale(_))), "row {row}, repeated");
+        }
+    }
+
+    #[test]
+    fn a_view_is_removed_once_no_follower_awaits_it() {
+        let usual = storage();
+        let removed = Some(Removal::Superseded(Index(20)));
+        let table = [
+            (usual, removed),
+            // A newer snapshot has a file, or the node has stopped using the view.
+            (Storage { snapshot: Index(25), ..usual }, removed),
+            (Storage { snapshot: Index::ZERO, ..usual }, removed),
+            (Storage { is_view_awaited: true, ..usual }, None),
+            (Storage { flushed: Index(19), ..usual }, None),
+            (Storage { is_installing: true, ..usual }, None),
+            (Storage { is_state_corrupt: true, ..usual }, None),
+            // A full disk does not wait for a silent follower.
+            (Storage { is_view_awaited: true, needs_snapshot_space: true, ..usual }, removed),
+        ];
+        for (row, (storage, removal)) in table.into_iter().enumerate() {
+            let mut retention = Retention::new(PERSISTENT);
+            retention.on_view(Index(20));
+            let hold = retention.hold();
+            assert_eq!(retention.removal(&storage), None, "row {row}, held");
+            drop(hold);
+            assert_eq!(retention.removal(&storage), removal, "row {row}");
+            // The view is removed exactly once.
+            assert_eq!(retention.removal(&usual), removal.xor(removed), "row {row}, later");
         }
     }
 

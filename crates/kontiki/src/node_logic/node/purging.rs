@@ -1,9 +1,9 @@
 //! Frees disk space: purges the log, and removes snapshots.
 
 use super::{Node, NodeAction};
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
-use kontiki_raft::{Index, Input, Status, Timestamp};
+use kontiki_raft::{Index, Input, ProgressState, Status, Timestamp};
 
 use crate::node_logic::{
     SpacePressure,
@@ -14,6 +14,10 @@ use crate::node_logic::{
 };
 
 use crate::StateMachine;
+
+/// A follower that falls silent awaits a view for this long, so that its transfer can resume after a
+/// restart or a short partition.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What decides when the log is purged and snapshots are removed.
 #[derive(Debug)]
@@ -38,6 +42,11 @@ impl<S: StateMachine, W> Node<S, W> {
     /// state machine can pass a snapshot while it is written, which would remove it at once.
     pub(crate) fn hold_snapshots(&self) -> Arc<()> {
         self.purging.retention.hold()
+    }
+
+    /// Records that the snapshot just written, which ends at `last`, is a view.
+    pub(crate) fn on_snapshot_view(&mut self, last: Index) {
+        self.purging.retention.on_view(last);
     }
 
     /// From now on, removes each older snapshot as soon as the log no longer continues from it.
@@ -74,6 +83,12 @@ impl<S: StateMachine, W> Node<S, W> {
                 follower.match_index < log_start.index || follower.report.needs_snapshot.is_some();
             is_behind && now < follower.acked_at + self.settings.request_timeout
         });
+        let is_view_awaited = progress.iter().any(|follower| {
+            let is_behind = follower.match_index < log_start.index
+                || follower.report.needs_snapshot.is_some()
+                || follower.state == ProgressState::Snapshot;
+            is_behind && now < follower.acked_at + RESUME_TIMEOUT.max(self.settings.request_timeout)
+        });
         Storage {
             log_start: log_start.index,
             log_durable: durable_index,
@@ -88,6 +103,7 @@ impl<S: StateMachine, W> Node<S, W> {
             has_snapshot_overflowed: self.scheduler.lacks_space_for(self.applying.applied_index()),
             is_installing: self.scheduler.has_unsettled(),
             is_snapshot_awaited,
+            is_view_awaited,
         }
     }
 

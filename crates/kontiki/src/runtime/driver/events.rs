@@ -9,7 +9,7 @@ use crate::{
     Fault, Fence, ProposeError, StateMachine,
     error::with_causes,
     node_logic::{
-        ApplyEvent, LogEvent, RequestId,
+        ApplyEvent, LogEvent, RequestId, WrittenSnapshot,
         lifecycle::history::{self, Comparison},
     },
     runtime::request::Request,
@@ -23,6 +23,10 @@ impl<S: StateMachine> Driver<S> {
             WorkerEvent::Stored(event) => self.node.on_stored(now, event),
             WorkerEvent::Apply(event, done) => self.on_apply(now, event, done),
             WorkerEvent::Snapshot(result) => {
+                if let Ok(WrittenSnapshot { meta, is_view: true }) = &result {
+                    self.node.on_snapshot_view(meta.last.index);
+                }
+                let result = result.map(|written| written.meta);
                 self.note_snapshot(result.as_ref());
                 self.node.on_snapshot(now, result);
             }

@@ -9,7 +9,7 @@ use kontiki::{
     StateMachine as _,
     storage::{Reception, SnapshotSink, SnapshotSource, SnapshotStore, SnapshotTransfer},
     unstable::{
-        DirSnapshots, Frozen,
+        DirSnapshots, Frozen, WrittenSnapshot,
         transfer::{
             BytesMut, IncomingTransfer, Offered, OutgoingTransfer, ReceiveSlot, SinkJob, SlotEntry,
             TransferError, chunk_frame, last_frame, take_message,
@@ -222,14 +222,15 @@ impl World {
             self.snapshots.made += 1;
             self.note(Note::SnapshotMade { node: id, last: meta.last });
         }
-        self.on_snapshot_written(id, finished.map(|()| meta))
+        let written = WrittenSnapshot::of(&self.process(id)?.snapshots, meta);
+        self.on_snapshot_written(id, finished.map(|()| written))
     }
 
     /// Reports the result of writing a snapshot.
     fn on_snapshot_written(
         &mut self,
         id: NodeId,
-        result: std::io::Result<SnapshotMeta>,
+        result: std::io::Result<WrittenSnapshot>,
     ) -> Checked {
         let now = self.now;
         let process = self.process(id)?;

@@ -19,7 +19,7 @@ use kontiki::{
     state::AppliedHash,
     storage::{MemoryDisk, SnapshotTransfer},
     unstable::{
-        Applier, ApplyJob, LogNext, SessionCodec, Sessions, SteppedNode,
+        Applier, ApplyJob, LogNext, SessionCodec, Sessions, SteppedNode, WrittenSnapshot,
         lifecycle::open::{OpenOptions, StoredNode, node_settings},
     },
     with_causes,
@@ -229,7 +229,7 @@ impl<A: App> Process<A> {
             let mut file = frozen.begin(snapshots).unwrap();
             let written: io::Result<_> =
                 frozen.write_to(&mut file).and_then(|()| Ok(file.finish()?));
-            node.on_worker(now, written.map(|_| meta));
+            node.on_worker(now, written.map(|_| WrittenSnapshot::of(snapshots, meta)));
         }
         let is_stuck = |job| stuck_at.is_some_and(|index| contains(job, index));
         let runnable = jobs.iter().position(is_stuck).unwrap_or(jobs.len());
