@@ -45,6 +45,7 @@ async fn an_application_with_the_prometheus_exporter_gets_the_metrics() {
         value.unwrap_or_else(|| panic!("no {series}in:\n{text}"))
     };
     assert_ne!(sample("kontiki_log_sync_seconds_count"), "0");
+    assert_ne!(sample("kontiki_log_written_bytes"), "0");
     // These are updated only once per second.
     sample("kontiki_leader_changes_total");
     sample("kontiki_commit_index");

@@ -41,7 +41,7 @@ const MIXIN: &[(&str, &[&str])] = &[
     ("process_resident_memory_bytes", &[]),
 ];
 
-/// Metrics that other dashboards also use.
+/// Metrics that other dashboards also use, such as Canonical's and Datadog's.
 const OTHERS: &[(&str, &[&str])] = &[
     ("etcd_cluster_version", &["cluster_version"]),
     ("etcd_debugging_lease_granted_total", &[]),
@@ -49,6 +49,8 @@ const OTHERS: &[(&str, &[&str])] = &[
     ("etcd_debugging_lease_revoked_total", &[]),
     ("etcd_debugging_mvcc_compact_revision", &[]),
     ("etcd_debugging_mvcc_current_revision", &[]),
+    ("etcd_debugging_mvcc_db_compaction_keys_total", &[]),
+    ("etcd_debugging_mvcc_db_compaction_total_duration_milliseconds_bucket", &["le"]),
     ("etcd_debugging_mvcc_db_total_size_in_bytes", &[]),
     ("etcd_debugging_mvcc_events_total", &[]),
     ("etcd_debugging_mvcc_keys_total", &[]),
@@ -57,6 +59,10 @@ const OTHERS: &[(&str, &[&str])] = &[
     ("etcd_debugging_mvcc_watch_stream_total", &[]),
     ("etcd_debugging_mvcc_watcher_total", &[]),
     ("etcd_debugging_server_lease_expired_total", &[]),
+    ("etcd_debugging_snap_save_total_duration_seconds_sum", &[]),
+    ("etcd_disk_backend_defrag_duration_seconds_sum", &[]),
+    ("etcd_disk_backend_snapshot_duration_seconds_sum", &[]),
+    ("etcd_disk_wal_write_bytes_total", &[]),
     ("etcd_mvcc_delete_total", &[]),
     ("etcd_mvcc_put_total", &[]),
     ("etcd_mvcc_range_total", &[]),
@@ -158,6 +164,40 @@ fn all_metrics_used_by_dashboards_and_alerts_are_exported() {
             if silent.len() == 1 { Vec::new() } else { silent }
         };
         until_complete(at, moves).await;
+        cluster.stop_all().await;
+    });
+}
+
+#[test]
+fn compaction_defragmentation_and_backups_are_timed() {
+    runtime().block_on(async {
+        let mut cluster = Cluster::start(1).await;
+        let at = cluster.server(0).client_addresses()[0];
+        let untimed = |page: &str| -> Vec<String> {
+            let sums = [
+                "etcd_debugging_mvcc_db_compaction_total_duration_milliseconds_sum",
+                "etcd_disk_backend_defrag_duration_seconds_sum",
+                "etcd_disk_backend_snapshot_duration_seconds_sum",
+            ];
+            sums.into_iter().filter(|sum| value(page, sum, "") == 0.0).map(str::to_owned).collect()
+        };
+        assert_eq!(untimed(&page(at).await).len(), 3);
+
+        let mut client = cluster.client(0).await;
+        let put = pb::PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
+        client.put(put).await.expect("a response");
+        let compaction = pb::CompactionRequest { revision: 2, physical: true };
+        client.compact(compaction).await.expect("a response");
+        let _: pb::DefragmentResponse = client
+            .ask("Maintenance/Defragment", pb::DefragmentRequest {})
+            .await
+            .expect("a response");
+        let request = tokio_stream::once(pb::SnapshotRequest {});
+        let mut backup = client
+            .stream::<_, pb::SnapshotResponse>("/etcdserverpb.Maintenance/Snapshot", &[], request)
+            .await;
+        while backup.message().await.expect("a part").is_some() {}
+        until_complete(at, untimed).await;
         cluster.stop_all().await;
     });
 }

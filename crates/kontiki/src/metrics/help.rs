@@ -19,6 +19,11 @@ fn describe_times() {
          answered. One in 61 proposals is sampled."
     );
     describe_histogram!("kontiki_log_sync_seconds", Unit::Seconds, "Duration of log syncs.");
+    describe_histogram!(
+        "kontiki_snapshot_seconds",
+        Unit::Seconds,
+        "Duration of creating a snapshot; not reported on a host."
+    );
 }
 
 fn describe_waits() {
@@ -87,6 +92,11 @@ fn describe_peers() {
 }
 
 fn describe_state() {
+    describe_gauge!(
+        "kontiki_log_written_bytes",
+        Unit::Bytes,
+        "Bytes written to the log since the node started; not reported on a host."
+    );
     describe_gauge!("kontiki_term", "Current Raft term.");
     describe_gauge!("kontiki_is_leader", "Whether this node is the leader.");
     describe_counter!(

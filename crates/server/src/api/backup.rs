@@ -62,6 +62,7 @@ pub(crate) async fn snapshot(
             );
         }
         let slot = Arc::clone(&service.backup_slot).acquire_owned().await;
+        let began = service.env.now();
         let prepared = service.run_on(Lane::Bulk, NO_CONNECTION, move |service, is_wanted| {
             let _slot = slot; // held even if the client cancels
             service.readiness.check()?;
@@ -72,7 +73,9 @@ pub(crate) async fn snapshot(
         });
         let (backup, _base) = prepared.await?;
         permit.recheck(&service)?;
-        send(&service, backup, &responses).await
+        send(&service, backup, &responses).await?;
+        service.telemetry.meters.backups.record(service.env.now().saturating_sub(began));
+        Ok(())
     };
     if let Err(Failure(status)) = sent.await {
         // This fails only if the client has disconnected.

@@ -7,6 +7,8 @@
 //!
 //! A defragmentation repeats the second pass with a strict [`Tolerance`].
 
+use std::sync::atomic::Ordering;
+
 use parking_lot::RwLockWriteGuard;
 
 use crate::{
@@ -15,6 +17,7 @@ use crate::{
     maintenance::{
         rewrite::{Planned, Progress, Rewrite, STEP_BYTES, Tolerance},
         schedule::CompactionWork,
+        write_times::Stopwatch,
     },
     mvcc::state::State,
     storage::{files::DurableMark, segments::SegmentUsage},
@@ -55,6 +58,13 @@ pub(crate) struct Compaction {
     stall: Option<Stall>,
     defragmentation: Option<Defragmentation>,
     pub(crate) work: CompactionWork,
+    times: Stopwatches,
+}
+
+#[derive(Debug, Default)]
+struct Stopwatches {
+    compaction: Stopwatch,
+    defragmentation: Stopwatch,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,8 +104,18 @@ struct Walk {
 impl Compaction {
     /// The index must contain no version that is obsolete at `walked`.
     pub(crate) fn new(walked: i64) -> Self {
-        let (sealed_seq, walk, rewrite, stall, defragmentation, work) = Default::default();
-        Self { walked, done: walked, sealed_seq, walk, rewrite, stall, defragmentation, work }
+        let (sealed_seq, walk, rewrite, stall, defragmentation, work, times) = Default::default();
+        Self {
+            walked,
+            done: walked,
+            sealed_seq,
+            walk,
+            rewrite,
+            stall,
+            defragmentation,
+            work,
+            times,
+        }
     }
 
     pub(crate) fn done(&self) -> i64 {
@@ -119,10 +139,15 @@ impl Compaction {
 }
 
 impl State {
-    /// Removes the obsolete versions of the keys after `cursor`. Returns the next cursor.
-    pub(crate) fn remove_obsolete(&mut self, cursor: Option<&[u8]>, revision: i64) -> Option<Key> {
-        self.index
-            .compact(cursor, STEP_KEYS, revision, |obsolete| self.segments.subtract_live(obsolete))
+    /// Removes the obsolete versions of the next keys of `pass`, and returns their number.
+    fn remove_obsolete(&mut self, pass: &mut Walk) -> u64 {
+        let mut count = 0;
+        pass.cursor =
+            self.index.compact(pass.cursor.as_deref(), STEP_KEYS, pass.revision, |obsolete| {
+                self.segments.subtract_live(obsolete);
+                count += 1;
+            });
+        count
     }
 
     /// Seals the active segment if it is mostly obsolete, and returns its sequence number. The
@@ -173,7 +198,10 @@ impl Store {
     #[doc(alias = "defrag")]
     pub fn defragment(&self) {
         let shared = self.shared();
-        shared.compaction.lock().defragmentation = Some(Defragmentation::Requested);
+        let mut compaction = shared.compaction.lock();
+        compaction.defragmentation = Some(Defragmentation::Requested);
+        compaction.times.defragmentation.start();
+        drop(compaction);
         shared.wake_writer(0);
     }
 
@@ -194,11 +222,21 @@ impl Shared {
         let (due, mark, complete_seq) = self.durable_limits()?;
         let due = self.pins.limit(due);
         let mut compaction = self.compaction.lock();
-        let Compaction { walked, done, sealed_seq, walk, rewrite, stall, defragmentation, work } =
-            &mut *compaction;
+        let Compaction {
+            walked,
+            done,
+            sealed_seq,
+            walk,
+            rewrite,
+            stall,
+            defragmentation,
+            work,
+            times,
+        } = &mut *compaction;
         stall.take_if(|stall| stall.step(mark.frame_seq));
         if walk.is_none() && rewrite.is_none() && *walked < due {
             *walk = Some(Walk { revision: due, cursor: None });
+            times.compaction.start();
         }
         if let Some(pass) = walk {
             *sealed_seq = self.walk_step(pass, work).or(*sealed_seq);
@@ -221,24 +259,12 @@ impl Shared {
                 Planned::Nothing => {}
                 Planned::NoSpace => *stall = Some(Stall::after(mark.frame_seq)),
             }
-        }
-        if let Some(step) = rewrite {
-            work.use_turn(STEP_BYTES as u64);
-            match step.step(self).map_err(|fatal| self.fail(fatal))? {
-                Progress::More => {}
-                Progress::Done => {
-                    // The frame that a checkpoint appends can cause a merge of small segments,
-                    // which must not cause the next checkpoint.
-                    if step.has_dropped_records() || defragmentation.is_some() {
-                        work.copied_bytes += step.copied_bytes();
-                    }
-                    *rewrite = None;
-                }
-                Progress::NoSpace => {
-                    (*rewrite, *defragmentation) = (None, None);
-                    *stall = Some(Stall::after(mark.frame_seq));
-                }
+            if defragmentation.is_none() {
+                times.defragmentation.stop(&self.meters.defragmentations);
             }
+        }
+        if rewrite.is_some() {
+            self.rewrite_step(&mut compaction, mark.frame_seq)?;
             return Ok(true);
         }
         if stall.is_some() {
@@ -247,10 +273,36 @@ impl Shared {
         sealed_seq.take_if(|left| *left < complete_seq);
         if *done < *walked && sealed_seq.is_none() && stall.is_none() {
             *done = *walked;
+            times.compaction.stop(&self.meters.compactions);
             self.compacted.notify_all();
             return Ok(true);
         }
         Ok(false)
+    }
+
+    /// Copies the next part of the segment that is being rewritten. `frame_seq` is the last durable
+    /// frame.
+    fn rewrite_step(&self, compaction: &mut Compaction, frame_seq: u64) -> Result<(), Fatal> {
+        let Compaction { rewrite, stall, defragmentation, work, times, .. } = compaction;
+        let Some(step) = rewrite else { return Ok(()) };
+        work.use_turn(STEP_BYTES as u64);
+        match step.step(self).map_err(|fatal| self.fail(fatal))? {
+            Progress::More => {}
+            Progress::Done => {
+                // The frame that a checkpoint appends can cause a merge of small segments, which
+                // must not cause the next checkpoint.
+                if step.has_dropped_records() || defragmentation.is_some() {
+                    work.copied_bytes += step.copied_bytes();
+                }
+                *rewrite = None;
+            }
+            Progress::NoSpace => {
+                (*rewrite, *defragmentation) = (None, None);
+                times.defragmentation.stop(&self.meters.defragmentations);
+                *stall = Some(Stall::after(frame_seq));
+            }
+        }
+        Ok(())
     }
 
     /// Removes the obsolete versions of the next keys. After the last key, returns the sequence
@@ -258,7 +310,7 @@ impl Shared {
     fn walk_step(&self, pass: &mut Walk, work: &mut CompactionWork) -> Option<u64> {
         let mut state = self.state.write();
         let memory_before = state.index.allocated_bytes();
-        pass.cursor = state.remove_obsolete(pass.cursor.as_deref(), pass.revision);
+        self.meters.compacted_versions.fetch_add(state.remove_obsolete(pass), Ordering::Relaxed);
         work.released_bytes += memory_before.saturating_sub(state.index.allocated_bytes()) as u64;
         work.use_turn(STEP_KEYS_BYTES);
         self.stats.update_memory(&state);

@@ -2,7 +2,7 @@
 //!
 //! | Module | Responsibility |
 //! | --- | --- |
-//! | `writer`, `write_times` | the writer thread, flushing, and the flush latency histogram |
+//! | `writer`, `write_times` | the writer thread, flushing, and the histograms of durations |
 //! | `log_limit` | keeping the files within the Raft log |
 //! | `checkpoint` | index checkpoints |
 //! | `compaction`, `rewrite` | removal of obsolete versions from the index and the segments |

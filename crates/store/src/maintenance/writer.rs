@@ -244,7 +244,7 @@ impl Shared {
         {
             return Ok(Written::NoSpace); // the retry recreates the file
         }
-        self.write_timer.done(began);
+        self.meters.flushes.done(began);
         flushed.mark = DurableMark {
             segment_seq: first.header.seq,
             offset: last.end(),

@@ -148,7 +148,7 @@ impl Store {
         if let Some(limit) = live.shared.log_limit.get() {
             new.shared.log_limit.get_or_init(|| Arc::clone(limit));
         }
-        new.shared.write_timer.follow(&live.shared.write_timer);
+        new.shared.meters.follow(&live.shared.meters);
         let mut old = std::mem::replace(&mut *live, new);
         self.watchers.restored(revision);
         drop(live);

@@ -17,7 +17,7 @@ use crate::{
         checkpoint::Checkpointing,
         compaction::Compaction,
         log_limit::LogLimit,
-        write_times::WriteTimer,
+        write_times::Meters,
         writer::{Flushed, Signal},
     },
     mvcc::{deferred::Pins, read::Fetched, state::State},
@@ -29,7 +29,7 @@ use crate::{
 pub(crate) struct Shared {
     pub(crate) state: RwLock<State>,
     pub(crate) stats: Stats,
-    pub(crate) write_timer: WriteTimer,
+    pub(crate) meters: Meters,
     pub(crate) files: Files,
     pub(crate) options: StoreOptions,
     /// Held during a flush.
@@ -100,7 +100,7 @@ impl Shared {
             survives_corrupt_reads: AtomicBool::new(false),
             read_corruption: OnceLock::new(),
             stats: Stats::of(&state),
-            write_timer: WriteTimer::default(),
+            meters: Meters::new(),
             state: RwLock::new(state),
         }
     }

@@ -76,7 +76,27 @@ impl Store {
     /// Returns a histogram of flush latencies.
     #[must_use]
     pub fn write_times(&self) -> WriteTimes {
-        self.shared().write_timer.read()
+        self.shared().meters.flushes.read()
+    }
+
+    /// Returns a histogram of the times from the start of a compaction until its space was reclaimed.
+    /// Compactions that overlap count as one.
+    #[must_use]
+    pub fn compaction_times(&self) -> WriteTimes {
+        self.shared().meters.compactions.read()
+    }
+
+    /// Returns a histogram of the durations of [defragmentations](Self::defragment).
+    #[must_use]
+    pub fn defragmentation_times(&self) -> WriteTimes {
+        self.shared().meters.defragmentations.read()
+    }
+
+    /// Returns the number of versions and tombstones that compactions have removed since the store
+    /// was opened.
+    #[must_use]
+    pub fn compacted_versions(&self) -> u64 {
+        self.shared().meters.compacted_versions.load(Ordering::Relaxed)
     }
 
     /// Returns the index and term of the last applied log entry.

@@ -2,7 +2,7 @@
 
 use std::{ops::ControlFlow, path::Path, sync::Arc};
 
-use kontiki_store::{RangeRequest, RequestOp, Store, StoreOptions};
+use kontiki_store::{RangeRequest, RequestOp, Store, StoreOptions, WriteTimes};
 
 use crate::support::{
     TIMEOUT, apply_compact, apply_delete, apply_put, apply_txn, compact_fully, delete,
@@ -281,4 +281,25 @@ fn defragmentation_reclaims_the_space_that_compaction_leaves() {
         drop(store);
         assert_eq!(open().hash_kv(0).unwrap(), hash);
     }
+}
+
+#[test]
+fn compactions_and_defragmentations_are_measured() {
+    let store = store();
+    let count = |times: WriteTimes| times.buckets.iter().map(|(_, count)| count).sum::<u64>();
+    let counts = || [store.compaction_times(), store.defragmentation_times()].map(count);
+    for value in ["1", "2", "3"] {
+        apply_put(&store, "k", value);
+    }
+    compact_fully(&store);
+    assert_eq!(counts(), [0, 0]);
+
+    apply_compact(&store, store.revision()).unwrap();
+    compact_fully(&store);
+    assert_eq!(counts(), [1, 0]);
+    assert_eq!(store.compacted_versions(), 2);
+
+    store.defragment();
+    (0..3).for_each(|_| compact_fully(&store));
+    assert_eq!(counts(), [1, 1]);
 }

@@ -104,7 +104,11 @@ fn log_runner(
     events: UnboundedSender<LogEvent>,
 ) -> LogRunner<LogEvent> {
     let space = Arc::new(Space::new(events.clone()));
-    let log = TimedLog { log: Box::new(log.clone()), syncs: Histogram::noop() };
+    let log = TimedLog {
+        log: Box::new(log.clone()),
+        syncs: Histogram::noop(),
+        written_bytes: Gauge::noop(),
+    };
     LogRunner::new(log, jobs, events, space, None, UPKEEP_BYTES)
 }
 
@@ -548,7 +552,8 @@ fn log_jobs(log: impl LogWriter) -> (LogJobs<LogEvent>, Receiver<LogRunner<LogEv
     let ((sender, jobs), (thread, runner)) = (mpsc::channel(), mpsc::channel());
     let (events, _) = unbounded_channel();
     let space = Arc::new(Space::new(events.clone()));
-    let log = TimedLog { log: Box::new(log), syncs: Histogram::noop() };
+    let log =
+        TimedLog { log: Box::new(log), syncs: Histogram::noop(), written_bytes: Gauge::noop() };
     let log_runner = LogRunner::new(log, jobs, events, space, None, UPKEEP_BYTES);
     (LogJobs::new(log_runner, sender, thread), runner)
 }

@@ -4,17 +4,20 @@ use super::disks::LogHandles;
 use std::{
     io,
     sync::{Arc, mpsc as std_mpsc},
+    time::Instant,
 };
 
+use kontiki_log::Snapshots;
+use metrics::Gauge;
 use tokio::sync::mpsc;
 
 use tracing::Span;
 
 use crate::{
-    StateMachine,
+    SnapshotWriter, StateMachine,
     clock::MonotonicClock,
-    machine::snapshots,
-    metrics::log_sync_seconds,
+    machine::snapshots::{self, Frozen},
+    metrics::{log_sync_seconds, log_written_bytes, snapshot_seconds},
     node_logic::{Applier, ApplierParts, StoredRead, status::NodeIdentity},
     runtime::{
         driver::WorkerEvent,
@@ -73,7 +76,12 @@ impl<'a, R: Send + 'static> Spawner<'a, R> {
         };
         let syncs = log_sync_seconds(self.identity.id, self.group);
         let of_machine = Arc::clone(&space);
-        let timed = TimedLog { log: writer, syncs };
+        // A custom log may not know its size, and a series at zero would be false.
+        let written_bytes = match writer.written_bytes() {
+            Some(_) => log_written_bytes(self.identity.id, self.group),
+            None => Gauge::noop(),
+        };
+        let timed = TimedLog { log: writer, syncs, written_bytes };
         let (log_thread, runner) = std_mpsc::channel();
         let directory = self.workers.directory().clone();
         self.spawn(log_thread::PART, move || run_log(&runner, &directory))?;
@@ -84,12 +92,7 @@ impl<'a, R: Send + 'static> Spawner<'a, R> {
         let stored = self.serve("reads", move |read: StoredRead| read.run(&*log_reader))?;
 
         // Snapshot files are written while commands continue to apply.
-        let writer = match parts.snapshots.clone() {
-            None => None,
-            Some(files) => {
-                Some(self.serve("snapshot", move |frozen| snapshots::write(&files, frozen))?)
-            }
-        };
+        let writer = parts.snapshots.clone().map(|files| self.spawn_writer(files)).transpose()?;
         let (apply, thread) = apply_thread(ApplyWorker {
             identity: self.identity,
             applier: Applier::new(parts),
@@ -103,6 +106,18 @@ impl<'a, R: Send + 'static> Spawner<'a, R> {
         self.spawn(apply_thread::PART, move || thread.run())?;
         let cancellation = CancelOnDrop(apply.cancellation.clone());
         Ok(Threads { cancellation, log, apply, stored, workers: self.workers.build() })
+    }
+
+    /// Spawns the thread that writes snapshots.
+    fn spawn_writer<W: SnapshotWriter>(
+        &mut self,
+        files: Snapshots,
+    ) -> io::Result<std_mpsc::Sender<Frozen<W>>> {
+        let seconds = snapshot_seconds(self.identity.id, self.group);
+        self.serve("snapshot", move |frozen| {
+            let began = Instant::now();
+            snapshots::write(&files, frozen).inspect(|_| seconds.record(began.elapsed()))
+        })
     }
 
     /// Spawns a thread that reports the result of each job, until the returned sender is dropped.

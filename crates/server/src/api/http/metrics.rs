@@ -3,12 +3,14 @@
 use std::{
     fmt,
     sync::atomic::{AtomicU64, Ordering},
+    time::Duration,
 };
 
 use kontiki::{
     Role, Status,
     health::{Health, SoftState},
 };
+use kontiki_store::{Store, WriteTimes};
 
 use super::peer_metrics;
 use crate::{
@@ -36,6 +38,7 @@ pub(crate) async fn write(service: &Service, out: &mut String) -> fmt::Result {
         write_slowness(&service.registry, &status, out)?;
     }
     write_store(service, out)?;
+    write_maintenance(&service.store, out)?;
     write_memory(service, out)?;
     write_watchers(service, out)?;
     write_applied(service, out)?;
@@ -215,7 +218,7 @@ fn write_store(service: &Service, out: &mut String) -> fmt::Result {
     gauge(out, "etcd_mvcc_db_total_size_in_bytes", what, store.size_bytes())?;
     let what = "The size of the database under its name until etcd 3.4, for older dashboards.";
     gauge(out, "etcd_debugging_mvcc_db_total_size_in_bytes", what, store.size_bytes())?;
-    let what = "Maximum database size in bytes, limited by the quota and free disk space.";
+    let what = "The database size at which writes stop, because of the quota or the disk reserve.";
     gauge(out, "etcd_server_quota_backend_bytes", what, quota_bytes(service))?;
     let what = "Total size of the underlying database logically in use in bytes.";
     gauge(out, "etcd_mvcc_db_total_size_in_use_in_bytes", what, store.size_needed_bytes())?;
@@ -225,13 +228,30 @@ fn write_store(service: &Service, out: &mut String) -> fmt::Result {
     let what = "The revision of the most recent compaction.";
     gauge(out, "etcd_debugging_mvcc_compact_revision", what, store.compact_revision())?;
     let keys = store.key_count().saturating_sub(usize::from(service.auth.has_legacy_key()));
-    gauge(out, "etcd_debugging_mvcc_keys_total", "Total number of keys.", keys)?;
-    let times = store.write_times();
+    gauge(out, "etcd_debugging_mvcc_keys_total", "Total number of keys.", keys)
+}
+
+/// Writes the metrics of the store's background work.
+fn write_maintenance(store: &Store, out: &mut String) -> fmt::Result {
+    let what = "Versions and tombstones that compaction has removed.";
+    counter(out, "etcd_debugging_mvcc_db_compaction_keys_total", what, store.compacted_versions())?;
+    let name = "etcd_debugging_mvcc_db_compaction_total_duration_milliseconds";
+    head(out, name, "histogram", "Duration of compactions, until their space is reclaimed.")?;
+    write_times(out, name, &store.compaction_times(), Duration::from_millis(1))?;
+    let name = "etcd_disk_backend_defrag_duration_seconds";
+    head(out, name, "histogram", "Duration of defragmentations.")?;
+    write_times(out, name, &store.defragmentation_times(), Duration::from_secs(1))?;
     let name = "etcd_disk_backend_commit_duration_seconds";
     head(out, name, "histogram", "Latency of store commits, including fsync.")?;
-    let bounds: Vec<f64> = times.buckets.iter().map(|(bound, _)| bound.as_secs_f64()).collect();
+    write_times(out, name, &store.write_times(), Duration::from_secs(1))
+}
+
+/// Writes a histogram of the store in multiples of `unit`.
+fn write_times(out: &mut String, name: &str, times: &WriteTimes, unit: Duration) -> fmt::Result {
+    let bounds: Vec<f64> =
+        times.buckets.iter().map(|(bound, _)| bound.div_duration_f64(unit)).collect();
     let counts = times.buckets.iter().map(|(_, count)| *count).chain([times.longer]);
-    write_histogram(out, name, "", (&bounds, counts), times.total)
+    write_histogram(out, name, "", (&bounds, counts), times.total.div_duration_f64(unit))
 }
 
 fn write_memory(service: &Service, out: &mut String) -> fmt::Result {
@@ -272,8 +292,7 @@ fn write_memory(service: &Service, out: &mut String) -> fmt::Result {
 
 fn write_archive(service: &Service, out: &mut String) -> fmt::Result {
     let Some(archive) = &service.archive else { return Ok(()) };
-    let seconds =
-        |age: Option<std::time::Duration>| age.unwrap_or_else(|| service.uptime()).as_secs_f64();
+    let seconds = |age: Option<Duration>| age.unwrap_or_else(|| service.uptime()).as_secs_f64();
     let (lag, verified_age) = archive.ages();
     let what = "Age of the latest state that this member knows to be uploaded to the archive.";
     gauge(out, "kontiki_archive_lag_seconds", what, seconds(lag))?;

@@ -14,7 +14,17 @@ use crate::{
 type Name = (&'static str, &'static str, &'static str);
 
 /// Metrics without labels.
-const LOCAL: [Name; 2] = [
+const LOCAL: [Name; 4] = [
+    (
+        "kontiki_log_written_bytes",
+        "etcd_disk_wal_write_bytes_total",
+        "Bytes written to the Raft log since this member started.",
+    ),
+    (
+        "kontiki_snapshot_seconds",
+        "etcd_debugging_snap_save_total_duration_seconds",
+        "Duration of creating a Raft snapshot, usually for a follower that needs one.",
+    ),
     (
         "kontiki_log_sync_seconds",
         "etcd_disk_wal_fsync_duration_seconds",

@@ -46,18 +46,18 @@ impl CallTimes {
         let bounds = CALL_BOUNDS_MS.map(|bound| Duration::from_millis(bound).as_secs_f64());
         let counts = self.counts.iter().map(|count| count.load(Ordering::Relaxed));
         let total = Duration::from_nanos(self.nanoseconds.load(Ordering::Relaxed));
-        write_histogram(out, name, labels, (&bounds, counts), total)
+        write_histogram(out, name, labels, (&bounds, counts), total.as_secs_f64())
     }
 }
 
-/// Writes one series, given its upper bounds in seconds, non-cumulative bucket counts (including
-/// `+Inf`) and sum.
+/// Writes one series, given its upper bounds, non-cumulative bucket counts (including `+Inf`) and
+/// sum.
 pub(crate) fn write_histogram(
     out: &mut String,
     name: &str,
     labels: &str,
     (bounds, counts): (&[f64], impl Iterator<Item = u64>),
-    total: Duration,
+    sum: f64,
 ) -> fmt::Result {
     let comma = if labels.is_empty() { "" } else { "," };
     let bounds = bounds.iter().map(f64::to_string).chain(["+Inf".to_owned()]);
@@ -66,7 +66,7 @@ pub(crate) fn write_histogram(
         seen += count;
         sample(out, &format!("{name}_bucket"), &format!("{labels}{comma}le=\"{bound}\""), seen)?;
     }
-    sample(out, &format!("{name}_sum"), labels, total.as_secs_f64())?;
+    sample(out, &format!("{name}_sum"), labels, sum)?;
     sample(out, &format!("{name}_count"), labels, seen)
 }
 

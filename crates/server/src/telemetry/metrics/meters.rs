@@ -9,13 +9,17 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{calls::Methods, client_versions::ClientVersions, counter, gauge};
+use super::{
+    calls::Methods, client_versions::ClientVersions, counter, gauge, head, histogram::CallTimes,
+};
 
 /// Counters of one server.
 #[derive(Debug, Default)]
 pub(crate) struct Meters {
     pub(crate) methods: Methods,
     pub(crate) client_versions: ClientVersions,
+    /// The durations of the backups that were sent completely.
+    pub(crate) backups: CallTimes,
     leader_changes: AtomicU64,
     /// When this server first saw the current leader.
     leader_since: Mutex<Option<Instant>>,
@@ -175,6 +179,9 @@ impl Meters {
         counter(out, "kontiki_store_scrubbed_bytes_total", what, read(&self.scrubbed_bytes))?;
         let what = "Number of corruption errors found by the background scrub.";
         counter(out, "kontiki_store_scrub_errors_total", what, read(&self.scrub_errors))?;
+        let name = "etcd_disk_backend_snapshot_duration_seconds";
+        head(out, name, "histogram", "Duration of sending a backup to a client.")?;
+        self.backups.write(out, name, "")?;
         self.client_versions.write(out)?;
         self.methods.write(out)
     }

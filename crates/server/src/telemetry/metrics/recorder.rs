@@ -149,7 +149,7 @@ fn write_series<'a>(
             Series::Histogram(buckets) => {
                 let counts = buckets.counts.iter().map(|count| count.load(Ordering::Relaxed));
                 let total = Duration::from_nanos(buckets.sum.load(Ordering::Relaxed));
-                write_histogram(out, name, &labels, (&BOUNDS, counts), total)?;
+                write_histogram(out, name, &labels, (&BOUNDS, counts), total.as_secs_f64())?;
             }
         }
     }
