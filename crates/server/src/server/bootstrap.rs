@@ -217,7 +217,7 @@ pub(crate) async fn resolve_mode(
                     Some(Obstacle::Replaced) => advice = RESTORE_ADVICE,
                     Some(Obstacle::Unidentified(_)) | None => {}
                 }
-                tracing::warn!(why = with_causes(&why), "waiting to join the cluster{advice}");
+                warn_of_waiting(&why, advice);
                 break;
             }
             (others.clone(), advice)
@@ -253,18 +253,34 @@ async fn may_bootstrap<F: Future<Output = Result<bool, DiscoverError>>>(
             (Ok(true), Some(obstacle)) => etcd.wait(obstacle).await,
             (Ok(may_bootstrap), _) => return Ok(may_bootstrap),
             (Err(why), _) => {
-                tracing::warn!(
-                    why = with_causes(&why),
-                    "the peers already belong to a cluster and this server has no data; waiting \
-                     to be added or to replace a member. If all members are new, check that they \
-                     have the same --initial-cluster. If a majority has lost its data, stop those \
-                     members, and rebuild the cluster from a survivor",
-                );
+                warn_of_waiting(&why, "");
                 return Ok(false);
             }
         }
     }
 }
+
+fn warn_of_waiting(why: &DiscoverError, if_unreachable: &'static str) {
+    let advice = advice_for(why, if_unreachable);
+    tracing::warn!(why = with_causes(why), "waiting to join the cluster{advice}");
+}
+
+/// The remedy for a server without data that cannot join. Once a peer has responded, a cluster exists.
+fn advice_for(why: &DiscoverError, if_unreachable: &'static str) -> &'static str {
+    match why {
+        DiscoverError::Unreachable { .. } => if_unreachable,
+        DiscoverError::Bound { .. } => REPLACE_ADVICE,
+        _ => LISTING_ADVICE,
+    }
+}
+
+const REPLACE_ADVICE: &str = "; this member has run before, so check --data-dir and its mount. If \
+    its data is lost, run `kontiki members replace NAME`, or `etcdctl member remove` and `etcdctl \
+    member add`. If a majority has lost its data, stop those members, and rebuild the cluster from \
+    a survivor";
+
+const LISTING_ADVICE: &str = "; the peers already belong to a cluster. Check that \
+    --initial-cluster lists the right peers, and that it is the same on all initial members";
 
 const BOOTSTRAP_ADVICE: &str = "; check that the peers are running Kontiki. Only to create a new, \
                                 empty cluster, set --initial-cluster-state new on all members";
@@ -289,7 +305,7 @@ async fn join(
     tls: Option<&Tls>,
 ) -> Result<(Discovered, String), StartError> {
     discover(others, own, time_limit, tls).await.map_err(|source| {
-        let advice = if matches!(source, DiscoverError::Unreachable { .. }) { advice } else { "" };
+        let advice = advice_for(&source, advice);
         StartError::Join { source, advice }
     })
 }
@@ -445,6 +461,16 @@ mod tests {
         let error =
             join(&others, &own, (BOOTSTRAP_ADVICE, Duration::ZERO), None).await.unwrap_err();
         assert!(error.to_string().ends_with("set --initial-cluster-state new on all members"));
+    }
+
+    #[test]
+    fn no_new_cluster_is_suggested_once_a_peer_has_responded() {
+        let address = "h2:2380".to_owned();
+        let wiped = DiscoverError::Bound { address: address.clone(), id: NodeId(2) };
+        assert!(advice_for(&wiped, BOOTSTRAP_ADVICE).contains("kontiki members replace"));
+        for why in [wiped, DiscoverError::NotAMember { address }, DiscoverError::Clusters(1, 2)] {
+            assert!(!advice_for(&why, BOOTSTRAP_ADVICE).contains("--initial-cluster-state"));
+        }
     }
 
     /// A host name in one flag matches its address in the other. Two different addresses do not

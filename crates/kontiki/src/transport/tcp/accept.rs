@@ -25,10 +25,7 @@ use tracing::Instrument;
 
 use super::{
     Arrival, Listener, Shared, bulk,
-    handshake::{
-        self, Channel, HandshakeError, HandshakeRequest, Hello, Introduction, Refusal, Reply,
-        Welcome,
-    },
+    handshake::{self, Channel, HandshakeError, HandshakeRequest, Hello, Refusal, Reply, Welcome},
     http_clients::{HttpRejection, is_from_etcd, is_http},
     identity::Inquiry,
     keepalive::Keepalive,
@@ -382,14 +379,7 @@ async fn welcome(
         HandshakeRequest::Inquiry(inquiry) => return Ok(Handshake::Inquiry(inquiry)),
         HandshakeRequest::WhoAmI { address } => {
             let introduction = shared.table().introduce(&shared.local, &address);
-            let result = match introduction {
-                Introduction::Member { .. } => "it is a new member",
-                Introduction::Unknown { .. } => "no member has that address",
-                Introduction::Bound { .. } => "the member at that address already has data",
-            };
-            tracing::info!(
-                %address, result, "a node without data has asked for its identity",
-            );
+            shared.report_introduction(&address, &introduction);
             handshake::send(stream, &introduction.encode()).await?;
             return Ok(Handshake::Served);
         }

@@ -54,7 +54,7 @@ use crate::{
         current_group, guard::Guard,
     },
 };
-use handshake::{Channel, HandshakeError, Hello, Refusal};
+use handshake::{Channel, HandshakeError, Hello, Introduction, Refusal};
 use lane::NotQueued;
 use outdated::OutdatedPeers;
 use peers::Table;
@@ -203,8 +203,8 @@ struct Shared {
     invited: bulk::Invited,
     /// All tasks but those of incoming connections. `None` when the transport is closed.
     tasks: Mutex<Option<JoinSet<()>>>,
-    /// Rejections that have been logged.
-    refused: Mutex<BTreeSet<(Option<IpAddr>, String)>>,
+    /// The messages about inbound connections that have been logged, with their origin.
+    logged: Mutex<BTreeSet<(Option<IpAddr>, String)>>,
     outdated: OutdatedPeers,
 }
 
@@ -296,18 +296,42 @@ impl Shared {
         }
     }
 
+    /// Returns whether `text` has yet to be logged for this origin, and notes that it now is.
+    fn is_unlogged(&self, from: Option<IpAddr>, text: String) -> bool {
+        /// Number of logged messages to remember. The set is cleared when full.
+        const LOGGED_MAX: usize = 64;
+        let mut logged = self.logged.lock().unwrap_or_else(PoisonError::into_inner);
+        if LOGGED_MAX <= logged.len() {
+            logged.clear();
+        }
+        logged.insert((from, text))
+    }
+
+    /// Logs the response to a node without data once, because it asks several times per second.
+    fn report_introduction(&self, address: &str, introduction: &Introduction) {
+        const MESSAGE: &str = "a node without data has asked for its identity";
+        let (id, result) = match introduction {
+            Introduction::Member { id, .. } => (Some(id), "it is a new member"),
+            Introduction::Unknown { .. } => (None, "no member has that address"),
+            Introduction::Bound { id, .. } => (
+                Some(id),
+                "the member at that address already has data; if that is lost, replace the member",
+            ),
+        };
+        // With the ID, a later loss at the same address is logged again.
+        if self.is_unlogged(None, format!("{address} {id:?} {result}")) {
+            tracing::info!(%address, result, "{MESSAGE}");
+        } else {
+            tracing::debug!(%address, result, "{MESSAGE}");
+        }
+    }
+
     /// Logs a rejection once per address and reason, because rejected peers retry every second.
     fn report_refused(&self, from: Option<IpAddr>, error: &HandshakeError) {
-        /// Number of logged rejections to remember. The set is cleared when full.
-        const REFUSED_MAX: usize = 64;
         let text = with_causes(error);
         let address = from.map(tracing::field::display);
-        let mut refused = self.refused.lock().unwrap_or_else(PoisonError::into_inner);
-        if REFUSED_MAX <= refused.len() {
-            refused.clear();
-        }
         // Only the dialer knows whether it had a reason to expect another member here.
-        if error.is_wrong_node() || !refused.insert((from, text.clone())) {
+        if error.is_wrong_node() || !self.is_unlogged(from, text.clone()) {
             tracing::debug!(address, error = text, "rejected peer connection");
         } else if error.is_disconnect() {
             tracing::info!(address, error = text, "connection closed during the peer handshake",);
@@ -383,7 +407,7 @@ impl TcpLinks {
             receiving: bulk::Receiving::new(hints.snapshot_buffer_bytes),
             invited: bulk::Invited::default(),
             tasks: Mutex::new(Some(JoinSet::new())),
-            refused: Mutex::default(),
+            logged: Mutex::default(),
             outdated: OutdatedPeers::default(),
         });
         shared.set_members(&membership);

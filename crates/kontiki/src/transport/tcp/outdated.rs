@@ -61,11 +61,17 @@ pub(crate) mod capture {
             Self { file, _guard: tracing::subscriber::set_default(subscriber.finish()) }
         }
 
-        /// Asserts that one line reports an outdated peer, and that it names the upgrade step.
-        pub(crate) fn assert_one_refusal(mut self) {
+        /// Returns all lines at the level `INFO` or above.
+        pub(crate) fn finish(mut self) -> String {
             let mut text = String::new();
             self.file.rewind().unwrap();
             self.file.read_to_string(&mut text).unwrap();
+            text
+        }
+
+        /// Asserts that one line reports an outdated peer, and that it names the upgrade step.
+        pub(crate) fn assert_one_refusal(self) {
+            let text = self.finish();
             assert_eq!(text.matches(&Outdated.to_string()).count(), 1, "{text}");
             assert!(text.contains("upgrade the cluster to 0.1.5 first"), "{text}");
         }

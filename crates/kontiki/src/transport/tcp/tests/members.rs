@@ -5,6 +5,7 @@ use std::slice::from_ref;
 use kontiki_raft::MemberRole;
 
 use super::*;
+use crate::transport::tcp::outdated::capture::Log;
 
 fn membership(members: &[(u64, &str)]) -> Arc<Membership> {
     let voters = members.iter().map(|(id, address)| (NodeId(*id), *address));
@@ -324,6 +325,20 @@ async fn discovery_rejects_a_member_that_has_already_connected() {
 }
 
 #[tokio::test]
+async fn a_node_that_keeps_asking_for_its_identity_is_logged_once() {
+    let log = Log::start();
+    let subject = subject("n2:1").await;
+    greet(&subject, &hello()).await.unwrap();
+    // A wiped member, and a node that was never added.
+    for address in ["n2:1", "n9:1"].repeat(3) {
+        discover(from_ref(&subject.address), address, Duration::ZERO).await.unwrap_err();
+    }
+    let text = log.finish();
+    assert_eq!(text.matches("has asked for its identity").count(), 2, "{text}");
+    assert!(text.contains("replace the member"), "{text}");
+}
+
+#[tokio::test]
 async fn discovery_detects_wiped_members_and_wrong_peer_lists() {
     let mut subject = subject("127.0.0.1:1").await;
     let mut members = (*membership(&[(1, &subject.address), (4, "n4:1")])).clone();
@@ -337,7 +352,7 @@ async fn discovery_detects_wiped_members_and_wrong_peer_lists() {
     let answer = async {
         let (mut stream, _) = other.0.accept().await.unwrap();
         handshake::listen(&mut stream, &mut bytes::BytesMut::new()).await.unwrap();
-        let unknown = handshake::Introduction::Unknown { cluster: 5 };
+        let unknown = Introduction::Unknown { cluster: 5 };
         handshake::send(&mut stream, &unknown.encode()).await.unwrap();
     };
     let peers = [subject.address.clone(), other_address];
