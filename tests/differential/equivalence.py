@@ -19,7 +19,8 @@ TTL_SKEW_SECONDS = 5
 
 
 def mask_identity(header: Message) -> None:
-    """Keeps only whether each ID and the term are set."""
+    """Keeps only whether each ID and the term are set. etcd sends the leader only from 3.8 on."""
+    header.ClearField("leader_id")
     for name in ("cluster_id", "member_id", "raft_term"):
         if getattr(header, name):
             setattr(header, name, 1)

@@ -47,6 +47,7 @@ def test_data_in_a_default_location_is_refused_or_adopted(
     assert state(host) == expected
     [after] = headers(host)
     assert after.pop("raft_term") > before.pop("raft_term")
+    after.pop("leader_id", None)  # etcd sends it only from 3.8 on
     assert after == before
     host.run("docker compose exec etcd1 kontiki health; etcdctl put app/c kontiki")
 

@@ -80,6 +80,7 @@ class Client:
         """Everything that an adoption must keep unchanged."""
         header = self.header()
         del header["raft_term"]
+        header.pop("leader_id", None)  # etcd sends it only from 3.8 on
         leases = [self.call("lease/timetolive", **lease, keys=True) for lease in self.call("lease/leases").get("leases", [])]
         users, roles = self.call("auth/user/list").get("users", []), self.call("auth/role/list").get("roles", [])
         return {

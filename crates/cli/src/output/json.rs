@@ -91,6 +91,7 @@ fn header(header: ResponseHeader, id: impl Fn(u64) -> Value) -> Object {
         .with("member_id", id(header.member_id))
         .with("revision", header.revision)
         .with("raft_term", header.raft_term)
+        .with("leader_id", if header.leader_id == 0 { 0.into() } else { id(header.leader_id) })
 }
 
 /// Starts a response with its header, if it has one.

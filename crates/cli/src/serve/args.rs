@@ -20,7 +20,7 @@ use super::{
     log_outputs::{Outputs, ReopenRequest, Rotation},
     tls::TlsArgs,
 };
-use crate::{duration, size};
+use crate::{duration, program::Program, size};
 
 const HELP: &str = "\
 Every flag can also be set with an environment variable: --name is KONTIKI_NAME or ETCD_NAME. Flags
@@ -525,6 +525,7 @@ impl ServeArgs {
         options.grpc_keepalive_interval =
             Some(if is_disabled { Duration::ZERO } else { self.grpc_keepalive_interval });
         options.etcd_member_ids = self.etcd_member_ids;
+        options.shows_requested_roles = Program::current() == Program::Etcd;
         options.requires_two_copies = self.require_two_copies;
         options.keeps_slow_leader = self.keep_slow_leader;
         options.forces_new_cluster = self.force_new_cluster;

@@ -188,7 +188,7 @@ pub(crate) async fn member_promote(
     let id = call.message.id;
     let members = change(service, &call.permit, |members| {
         let member = find_member(members, id)?;
-        if !member.is_learner {
+        if !service.registry.is_shown_as_learner(member) {
             return Err(Refusal::MemberNotLearner.into());
         }
         reject_extra_voter(members, id)?;

@@ -86,7 +86,7 @@ pub(crate) async fn status(
         // The size in use includes unflushed data, and must not exceed the total.
         db_size: signed(service.store.size_bytes().max(size_in_use)),
         db_size_in_use: signed(size_in_use),
-        is_learner: service.registry.is_learner(),
+        is_learner: service.registry.is_shown_as_learner(&service.registry.me()),
         storage_version: API_VERSION.to_owned(),
         db_size_quota: signed(quota_bytes(service)),
         downgrade_info: Some(pb::DowngradeInfo {
@@ -196,10 +196,10 @@ async fn wait_until_joined(service: &Service) -> Result<(), Failure> {
     if service.readiness.is_joining() { Err(status::joining().into()) } else { Ok(()) }
 }
 
-/// The effective quota: the lower of the configured quota and the size that fits on the disk. etcd
+/// The effective quota: the lower of the configured quota and the size at which the disk is full. etcd
 /// dashboards and alerts divide by it, so an unset quota is not reported as 0.
 pub(crate) fn quota_bytes(service: &Service) -> u64 {
-    let capacity = service.store.size_bytes().saturating_add(service.telemetry.meters.free_bytes());
+    let capacity = service.reserve.capacity_bytes(&service.store);
     capacity.min(service.settings.limits.quota_bytes.unwrap_or(u64::MAX))
 }
 

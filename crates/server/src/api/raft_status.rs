@@ -210,11 +210,5 @@ fn signed(count: usize) -> i64 {
 }
 
 fn header(registry: &MemberRegistry, status: &Status) -> pb::ResponseHeader {
-    let (cluster_id, member_id) = registry.ids();
-    pb::ResponseHeader {
-        cluster_id,
-        member_id,
-        revision: 0,
-        raft_term: status.soft_state.term.get(),
-    }
+    registry.header(status.soft_state, 0)
 }

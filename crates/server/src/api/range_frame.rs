@@ -22,7 +22,7 @@ const KVS: u8 = 2 << 3 | 2;
 const RANGE_RESPONSE: u8 = 1 << 3 | 2;
 
 /// The most that precedes the pairs: the gRPC prefix, the start of a chunk, and the header.
-const RESERVED_BYTES: usize = grpc::HEADER_LEN + 11 + 2 + 4 * 11;
+const RESERVED_BYTES: usize = grpc::HEADER_LEN + 11 + 2 + 5 * 11;
 
 /// The typical size of the field keys, lengths and revisions of a pair.
 const PAIR_OVERHEAD: usize = 32;
@@ -131,8 +131,13 @@ mod tests {
             StoredEvent::new(&value[..300], &value, i64::MAX).with_history(128, 16_384),
         ];
         let max = u64::MAX;
-        let header =
-            pb::ResponseHeader { cluster_id: max, member_id: max, revision: -1, raft_term: max };
+        let header = pb::ResponseHeader {
+            cluster_id: max,
+            member_id: max,
+            revision: -1,
+            raft_term: max,
+            leader_id: max,
+        };
         let response = |count: usize| {
             let kvs = pairs[..count].iter().map(kept).collect();
             pb::RangeResponse { header: Some(header), kvs, more: true, count: 9 }

@@ -110,6 +110,9 @@ pub struct ServerOptions {
     /// `--etcd-member-ids`: a new cluster with `https` peer URLs gets the same member and cluster IDs
     /// as on etcd. By default, it gets those of the corresponding `http` URLs.
     pub etcd_member_ids: bool,
+    /// Lists a member that was added as a voter as one, as etcd does, although it is a learner until
+    /// it has caught up. The binary sets this under the name `etcd`.
+    pub shows_requested_roles: bool,
     /// `--max-learners`: the maximum number of learners that await manual promotion. Defaults to 1.
     pub max_learners: Option<usize>,
     /// `--health-socket`: a Unix socket that serves the same paths as

@@ -191,8 +191,9 @@ async fn identify(
     options: &ServerOptions,
     found: Option<&Identity>,
 ) -> Result<MemberRegistry, StartError> {
-    let mut registry =
-        MemberRegistry::from_config(config, checked).with_log_names(options.member_names.clone());
+    let mut registry = MemberRegistry::from_config(config, checked)
+        .with_log_names(options.member_names.clone())
+        .with_requested_roles(options.shows_requested_roles);
     registry.limit_level(options.feature_level_max.unwrap_or(u64::MAX));
     let has_data = found.is_some();
     let has_https_ids = with_settings(config, options, move |config, options| {

@@ -319,8 +319,11 @@ impl Service {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Failure> {
-        let slot = Arc::clone(&self.bcrypt_slots).acquire_owned().await;
-        Ok(trace::working(self.env.run_blocking_with(slot, work)).await.ok_or(Refusal::Stopped)?)
+        let hashed = trace::hashing(async {
+            let slot = Arc::clone(&self.bcrypt_slots).acquire_owned().await;
+            self.env.run_blocking_with(slot, work).await
+        });
+        Ok(hashed.await.ok_or(Refusal::Stopped)?)
     }
 
     /// Signals a fatal store error from a read, which Raft would not see, and returns the result.
@@ -355,9 +358,7 @@ impl Service {
 
     /// Builds a response header.
     pub(crate) fn header(&self, revision: i64) -> pb::ResponseHeader {
-        let (cluster_id, member_id) = self.registry.ids();
-        let raft_term = self.soft_state().term.get();
-        pb::ResponseHeader { cluster_id, member_id, revision, raft_term }
+        self.registry.header(self.soft_state(), revision)
     }
 
     /// The size limit for a response that must be in memory as a whole.

@@ -162,6 +162,18 @@ impl Reserve {
         is_over_quota(in_use, self.quota, self.usage().is_full)
     }
 
+    /// The size of the store at which its disk counts as full, or `u64::MAX` if the free space is
+    /// unknown. It shrinks as the log and other files grow.
+    pub(crate) fn capacity_bytes(&self, store: &Store) -> u64 {
+        let size = store.size_bytes();
+        let footprint = store.footprint_bytes();
+        let usage = self.usage();
+        let Some(sample) = usage.sample else { return u64::MAX };
+        let reserve = self.reserve_bytes(sample);
+        let kept_free = if usage.is_full { resume_bytes(reserve) } else { reserve };
+        size.saturating_add(sample.remaining(footprint).saturating_sub(kept_free))
+    }
+
     /// Whether less than twice the reserve remains, so that deleted files should not be kept open.
     pub(crate) fn needs_space(&self, store: &Store) -> bool {
         let sample = self.usage().sample;
@@ -292,8 +304,12 @@ impl Drop for InFlightGuard<'_> {
 
 /// Whether free space is below the reserve, with hysteresis to prevent flapping.
 fn is_below_reserve(free: u64, reserve: u64, was_full: bool) -> bool {
-    let resume_at = reserve.saturating_add(reserve / HYSTERESIS_DIVISOR);
-    Watermarks::new(reserve, resume_at).is_full(free, was_full)
+    Watermarks::new(reserve, resume_bytes(reserve)).is_full(free, was_full)
+}
+
+/// The free space at which a full disk accepts writes again.
+fn resume_bytes(reserve: u64) -> u64 {
+    reserve.saturating_add(reserve / HYSTERESIS_DIVISOR)
 }
 
 /// Whether the quota is reached, with hysteresis.

@@ -15,6 +15,7 @@ use std::{
 
 use kontiki::unstable::EntryTimes;
 use tonic::Code;
+use tracing::field;
 
 use crate::telemetry::{
     Telemetry,
@@ -127,6 +128,8 @@ struct SlowCall {
 struct Stages {
     /// Receiving and authenticating the request, plus any unattributed time.
     request: Duration,
+    /// Hashing or verifying a password.
+    bcrypt: Duration,
     /// Waiting for the leader to accept and append the entry.
     queue: Duration,
     disk: Duration,
@@ -164,17 +167,18 @@ impl SlowCall {
             lease,
             request_bytes,
             answer_bytes,
-            client = client.map(tracing::field::display),
+            client = client.map(field::display),
             user,
             took = %ShortDuration(self.ended - self.began),
             mostly = stages.longest(),
             request = %ShortDuration(stages.request),
+            bcrypt = (!stages.bcrypt.is_zero()).then(|| field::display(ShortDuration(stages.bcrypt))),
             queue = %ShortDuration(stages.queue),
             disk = %ShortDuration(stages.disk),
             quorum = %ShortDuration(stages.quorum),
             state_machine = %ShortDuration(stages.state_machine),
             answer = %ShortDuration(stages.answer),
-            code = (self.code != Code::Ok).then(|| tracing::field::debug(self.code)),
+            code = (self.code != Code::Ok).then(|| field::debug(self.code)),
             error,
             left_out = (0 < left_out).then_some(left_out),
             "slow request",
@@ -190,6 +194,7 @@ impl SlowCall {
             Some(wait) if is_disk_stalled => Stages { disk: wait.took(), ..Stages::default() },
             Some(wait) => Stages { quorum: wait.took(), ..Stages::default() },
         };
+        stages.bcrypt = self.notes.bcrypt;
         stages.state_machine += self.notes.work;
         stages.answer = self.ended.saturating_duration_since(self.answered);
         let known = stages.all().iter().map(|(_, time)| *time).sum();
@@ -226,9 +231,10 @@ fn replication(wait: &Wait, times: &EntryTimes) -> Stages {
 }
 
 impl Stages {
-    fn all(&self) -> [(&'static str, Duration); 6] {
+    fn all(&self) -> [(&'static str, Duration); 7] {
         [
             ("request", self.request),
+            ("bcrypt", self.bcrypt),
             ("queue", self.queue),
             ("disk", self.disk),
             ("quorum", self.quorum),

@@ -62,6 +62,8 @@ pub(crate) struct Notes {
     pub(crate) wait: Option<Wait>,
     /// Time spent in blocking work, such as store reads.
     pub(crate) work: Duration,
+    /// Time spent hashing or verifying a password, including the wait for a CPU.
+    pub(crate) bcrypt: Duration,
     pub(crate) error: Option<String>,
     /// The start and kind of the current wait. Remains set if the client cancels.
     pub(crate) current_wait: Option<(Instant, WaitKind)>,
@@ -73,6 +75,7 @@ pub(crate) enum WaitKind {
     Write,
     Read,
     Work,
+    Bcrypt,
 }
 
 /// The keys or lease that a request accesses.
@@ -203,6 +206,17 @@ pub(crate) async fn working<T>(work: impl Future<Output = T>) -> T {
     done
 }
 
+/// Awaits the hashing or verification of a password and records its duration.
+pub(crate) async fn hashing<T>(work: impl Future<Output = T>) -> T {
+    let began = begin_wait(WaitKind::Bcrypt);
+    let done = work.await;
+    note(|trace| {
+        trace.notes.bcrypt += began.elapsed();
+        trace.notes.current_wait = None;
+    });
+    done
+}
+
 fn begin_wait(kind: WaitKind) -> Instant {
     let began = Instant::now();
     note(|trace| trace.notes.current_wait = Some((began, kind)));
@@ -227,6 +241,7 @@ impl Notes {
     fn cancel_wait(&mut self, ended: Instant) {
         match self.current_wait {
             Some((began, WaitKind::Work)) => self.work += ended - began,
+            Some((began, WaitKind::Bcrypt)) => self.bcrypt += ended - began,
             Some((began, kind)) => {
                 let is_write = matches!(kind, WaitKind::Write);
                 self.add_wait(Wait { began, ended, entry: None, is_write });

@@ -261,7 +261,10 @@ fn outer(header: Option<&pb::ResponseHeader>) -> String {
 /// Formats the header of a response within a transaction, which must not identify a server.
 fn inner(header: Option<&pb::ResponseHeader>) -> String {
     let Some(header) = header else { return "no header".to_owned() };
-    let is_bare = header.cluster_id == 0 && header.member_id == 0 && header.raft_term == 0;
+    let is_bare = header.cluster_id == 0
+        && header.member_id == 0
+        && header.raft_term == 0
+        && header.leader_id == 0;
     let remark = if is_bare { "" } else { " full header" };
     format!("revision={}{remark}", header.revision)
 }

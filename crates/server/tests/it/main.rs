@@ -14,6 +14,7 @@ mod conformance;
 mod connections;
 mod gateway;
 mod leases;
+mod members;
 mod range_stream;
 mod request_limits;
 mod silent_clients;

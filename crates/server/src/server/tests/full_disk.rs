@@ -14,6 +14,7 @@ use super::{
     limited_disk::LimitedDisk,
 };
 use crate::{
+    api::maintenance::quota_bytes,
     proto::kontikipb::{ImportAction, ImportRequest},
     server::RunningServer,
     state::{auth::Guard, machine::command, service::Service},
@@ -155,6 +156,42 @@ async fn a_snapshot_is_not_written_into_the_reserve() {
     fill(&servers[0].service, 1, large_value).await;
     assert!(servers[0].raft.snapshot_now().await.is_err());
     assert_eq!(members[0].disk.rejections(), 0);
+}
+
+/// etcd's alert fires at 95% of the quota.
+#[tokio::test]
+async fn the_reported_quota_is_the_size_at_which_writes_stop() {
+    let (_members, servers) = cluster(&[SMALL]).await;
+    let service = &servers[0].service;
+    until("a sample", async || quota_bytes(service) < SMALL).await;
+    assert!(service.store.size_bytes() < quota_bytes(service) / 2);
+    // Purging the log frees some space again.
+    until("a full disk", async || {
+        fill(service, 1, large_value).await;
+        service.store.flush().unwrap();
+        quota_bytes(service) * 95 < service.store.size_bytes() * 100
+    })
+    .await;
+}
+
+/// The log continues from the snapshot, which would be a reason to keep a file.
+#[tokio::test]
+async fn a_snapshot_that_no_follower_awaits_keeps_no_compacted_files() {
+    let (members, servers) = start_cluster(1, |_, Member { config, disk, .. }| {
+        *disk = LimitedDisk::new(2 * SMALL);
+        config.log_segment_bytes = MIB;
+    })
+    .await;
+    let service = &servers[0].service;
+    for number in 0..12 {
+        commit(service, &large_value(number)).await;
+    }
+    servers[0].raft.snapshot_now().await.unwrap();
+    commit(service, &delete_all()).await;
+    commit(service, &Request::Put(put("x".into(), 0))).await;
+    reclaim(service).await;
+    assert!(service.store.size_bytes() < MIB);
+    until("the space", async || members[0].disk.removed_bytes() == 0).await;
 }
 
 #[tokio::test]

@@ -74,6 +74,13 @@ impl LimitedDisk {
         self.usage.lock().unwrap().rejections
     }
 
+    /// The size of the files that are removed, but still open.
+    pub(super) fn removed_bytes(&self) -> u64 {
+        let files = self.files.lock().unwrap();
+        let named: u64 = files.values().map(|file| *file.bytes.lock().unwrap()).sum();
+        self.usage.lock().unwrap().used.saturating_sub(named)
+    }
+
     /// Overrides the free space that is reported, but not what can be written.
     pub(super) fn set_reported_free(&self, bytes: Option<u64>) {
         self.usage.lock().unwrap().reported_free = bytes;

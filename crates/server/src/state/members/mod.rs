@@ -15,7 +15,7 @@ use std::{
     sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard},
 };
 
-use kontiki::{EntryId, FeatureLevels, Index, Membership, NodeId};
+use kontiki::{EntryId, FeatureLevels, Index, Membership, NodeId, health::SoftState};
 
 pub(crate) use self::{
     announcements::MemberInfo,
@@ -70,6 +70,8 @@ pub(crate) struct MemberRegistry {
     /// The scheme with which the founders' IDs are derived.
     id_scheme: &'static str,
     log_names: MemberNames,
+    /// See [`ServerOptions::shows_requested_roles`](crate::ServerOptions::shows_requested_roles).
+    shows_requested_roles: bool,
     inner: RwLock<Inner>,
 }
 
@@ -129,6 +131,7 @@ impl MemberRegistry {
             peer_scheme: "http",
             id_scheme: "http",
             log_names: MemberNames::default(),
+            shows_requested_roles: false,
             inner: RwLock::new(Inner {
                 cluster_id: cluster_id(members.iter().map(|member| member.id).collect()),
                 is_rebuilt: false,
@@ -158,6 +161,11 @@ impl MemberRegistry {
     /// Keeps `names` up to date.
     pub(crate) fn with_log_names(self, names: Option<MemberNames>) -> Self {
         Self { log_names: names.unwrap_or_default(), ..self }
+    }
+
+    /// Sets whether a member that was added as a voter is listed as one before its promotion.
+    pub(crate) fn with_requested_roles(self, shows_requested_roles: bool) -> Self {
+        Self { shows_requested_roles, ..self }
     }
 
     /// Provides the names in `membership` to the log. A member without one appears under its ID.
@@ -206,10 +214,28 @@ impl MemberRegistry {
         self.inner().me.clone()
     }
 
-    /// Returns the cluster and member IDs for response headers.
+    /// Returns the cluster and member IDs.
     pub(crate) fn ids(&self) -> (u64, u64) {
         let inner = self.inner();
         (inner.cluster_id, inner.me.id)
+    }
+
+    /// Builds a response header. It runs for every request, so it takes the lock only once.
+    pub(crate) fn header(&self, soft_state: SoftState, revision: i64) -> pb::ResponseHeader {
+        let inner = self.inner();
+        pb::ResponseHeader {
+            cluster_id: inner.cluster_id,
+            member_id: inner.me.id,
+            revision,
+            raft_term: soft_state.term.get(),
+            leader_id: inner.id_of(soft_state.leader),
+        }
+    }
+
+    /// Whether clients see `member` as a learner.
+    pub(crate) fn is_shown_as_learner(&self, member: &Member) -> bool {
+        let was_added_as_voter = !member.waits && member.replaces.is_none();
+        member.is_learner && !(self.shows_requested_roles && was_added_as_voter)
     }
 
     pub(crate) fn is_learner(&self) -> bool {
@@ -218,9 +244,7 @@ impl MemberRegistry {
 
     /// Returns the member ID of a Raft node, or 0.
     pub(crate) fn id_of(&self, node: Option<NodeId>) -> u64 {
-        let inner = self.inner();
-        let member = inner.members.iter().find(|member| Some(member.node) == node);
-        member.map_or(0, |member| member.id)
+        self.inner().id_of(node)
     }
 
     /// Returns the name of a Raft node, or another identifier if it has no name yet.
@@ -347,17 +371,33 @@ impl MemberRegistry {
     /// Returns all members as `MemberList` reports them.
     pub(crate) fn list(&self) -> Vec<pb::Member> {
         let inner = self.inner();
-        inner.members.iter().map(|member| inner.shown(member)).collect()
+        inner.members.iter().map(|member| self.to_wire(&inner, member)).collect()
     }
 
     /// Converts `members` to their wire format.
     pub(crate) fn shown(&self, members: &[Member]) -> Vec<pb::Member> {
         let inner = self.inner();
-        members.iter().map(|member| inner.shown(member)).collect()
+        members.iter().map(|member| self.to_wire(&inner, member)).collect()
+    }
+
+    fn to_wire(&self, inner: &Inner, member: &Member) -> pb::Member {
+        let info = inner.info_of(member).map(|info| &info.client_urls);
+        pb::Member {
+            id: member.id,
+            name: inner.name_of(member),
+            peer_ur_ls: member.peer_urls.clone(),
+            client_ur_ls: info.unwrap_or(&member.client_urls).clone(),
+            is_learner: self.is_shown_as_learner(member),
+        }
     }
 }
 
 impl Inner {
+    fn id_of(&self, node: Option<NodeId>) -> u64 {
+        let member = self.members.iter().find(|member| Some(member.node) == node);
+        member.map_or(0, |member| member.id)
+    }
+
     /// Returns a member's announcement. The local one is known before it is applied.
     fn info_of(&self, member: &Member) -> Option<&MemberInfo> {
         if member.id == self.me.id { Some(&self.own) } else { self.announced.get(&member.id) }
@@ -367,17 +407,6 @@ impl Inner {
         let info = self.info_of(member).map(|info| &info.name);
         let name = Some(&member.name).filter(|name| !name.is_empty()).or(info);
         name.cloned().unwrap_or_default()
-    }
-
-    fn shown(&self, member: &Member) -> pb::Member {
-        let info = self.info_of(member).map(|info| &info.client_urls);
-        pb::Member {
-            id: member.id,
-            name: self.name_of(member),
-            peer_ur_ls: member.peer_urls.clone(),
-            client_ur_ls: info.unwrap_or(&member.client_urls).clone(),
-            is_learner: member.is_learner,
-        }
     }
 }
 
