@@ -118,6 +118,25 @@ tests:
         eval_time: 11m
         exp_samples: [{labels: '{}', value: 3}]
 
+  - name: the store of n1 grows, and another program fills the disk of n2
+    interval: 1m
+    input_series:
+      - {series: 'etcd_mvcc_db_total_size_in_bytes{job="kontiki",instance="n1"}', values: 79x2 85x9}
+      - {series: 'etcd_server_quota_backend_bytes{job="kontiki",instance="n1"}', values: 100x12}
+      - {series: 'etcd_mvcc_db_total_size_in_bytes{job="kontiki",instance="n2"}', values: 40x12}
+      - {series: 'etcd_server_quota_backend_bytes{job="kontiki",instance="n2"}', values: 100x2 45x9}
+      - {series: 'etcd_mvcc_db_total_size_in_bytes{job="kontiki",instance="n3"}', values: 79x12}
+      - {series: 'etcd_server_quota_backend_bytes{job="kontiki",instance="n3"}', values: 100x12}
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing",alertname="KontikiDiskHigh"}
+        eval_time: 7m
+        exp_samples: []
+      - expr: count by (instance) (ALERTS{alertstate="firing",alertname="KontikiDiskHigh"})
+        eval_time: 9m
+        exp_samples:
+          - {labels: '{instance="n1"}', value: 1}
+          - {labels: '{instance="n2"}', value: 1}
+
   - name: clients outgrow the memory of a member
     interval: 1m
     input_series:

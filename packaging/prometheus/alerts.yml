@@ -67,6 +67,15 @@ groups:
           summary: "Leader {{ $labels.instance }} needs the witness to commit, because a data node is down or slow."
           runbook: operations/two-sites.md
 
+      # The quota is the size at which writes stop, because of the disk or --quota-backend-bytes.
+      - alert: KontikiDiskHigh
+        expr: etcd_mvcc_db_total_size_in_bytes{job="kontiki"} / etcd_server_quota_backend_bytes > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The store on {{ $labels.instance }} takes over 80% of the space that its disk or quota allows."
+          runbook: troubleshooting/disk-full.md
+
       - alert: KontikiDiskFull
         expr: max by (job) (kontiki_alarms{alarm="NOSPACE"}) > 0
         labels: {severity: critical}
