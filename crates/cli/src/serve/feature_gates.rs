@@ -2,7 +2,7 @@
 //! an unknown gate is rejected.
 
 /// The name of each gate, and why it has no effect.
-const GATES: [(&str, &str); 11] = [
+const GATES: [(&str, &str); 12] = [
     ("AllAlpha", NONE),
     ("AllBeta", NONE),
     ("CompactHashCheck", COMPARED),
@@ -10,6 +10,7 @@ const GATES: [(&str, &str); 11] = [
     ("InitialCorruptCheck", COMPARED),
     ("LeaseCheckpoint", "lease renewals are always replicated to all members"),
     ("LeaseCheckpointPersist", "lease renewals are always replicated to all members"),
+    ("NonBlockingDefrag", "a member always keeps serving during a defragmentation"),
     ("PriorityRequest", "lease revocations are never rejected under load"),
     ("SetMemberLocalAddr", "the operating system selects the source address of peer connections"),
     ("StopGRPCServiceOnDefrag", "the store does not need defragmentation"),
@@ -42,6 +43,11 @@ pub(super) fn read(text: &str) -> Result<Vec<(&'static str, &'static str)>, Stri
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_gate_of_etcd_3_8_is_accepted() {
+        assert_eq!(read("NonBlockingDefrag=true").unwrap().len(), 1);
+    }
 
     #[test]
     fn an_unknown_gate_is_rejected() {
