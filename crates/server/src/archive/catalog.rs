@@ -124,24 +124,40 @@ impl Archive {
     /// Fails if the archive is unreachable or empty, or has no such timeline.
     pub async fn timelines(&self, name: Option<&str>) -> Result<Vec<Timeline>, ArchiveError> {
         let names = self.timeline_names().await?;
+        let (selected, others): (Vec<_>, Vec<_>) =
+            names.into_iter().partition(|listed| name.is_none_or(|name| name == listed));
+        let timelines = self.read_timelines(&selected).await?;
+        if !timelines.is_empty() {
+            return Ok(timelines);
+        }
+        let candidates = self.read_timelines(&others).await?;
+        if candidates.is_empty() {
+            return Err(ArchiveError::Empty);
+        }
+        Err(ArchiveError::Timeline(candidates.into_iter().map(|other| other.name).collect()))
+    }
+
+    /// Reads those of the timelines that have any object, and sorts them by their start.
+    async fn read_timelines(&self, names: &[String]) -> Result<Vec<Timeline>, ArchiveError> {
         let mut timelines = Vec::new();
-        for name in names.iter().filter(|it| name.is_none_or(|name| name == *it)) {
+        for name in names {
             let origin = self.origin(name).await?;
+            let origin_damage = origin.as_ref().err().copied();
             let mut timeline = Timeline {
                 name: name.clone(),
                 ranges: Vec::new(),
                 damage: Vec::new(),
                 objects: BTreeSet::new(),
                 end: 0,
-                origin_damage: origin
-                    .as_ref()
-                    .err()
-                    .copied()
-                    .filter(|it| *it != DamageKind::Missing),
+                origin_damage: origin_damage.filter(|kind| *kind != DamageKind::Missing),
                 origin: origin.ok(),
                 head: None,
             };
             timeline.refresh(self).await?;
+            // Azure's hierarchical namespace keeps the directories of a deleted timeline.
+            if timeline.objects.is_empty() && origin_damage == Some(DamageKind::Missing) {
+                continue;
+            }
             for sequence in [timeline.end, timeline.end.saturating_sub(1)] {
                 if timeline.head.is_none() && 0 < sequence {
                     timeline.head = self.segment(name, sequence).await.ok();
@@ -150,10 +166,7 @@ impl Archive {
             timelines.push(timeline);
         }
         timelines.sort_by_key(Timeline::start_order);
-        if names.is_empty() {
-            return Err(ArchiveError::Empty);
-        }
-        if timelines.is_empty() { Err(ArchiveError::Timeline(names)) } else { Ok(timelines) }
+        Ok(timelines)
     }
 
     /// Deletes a timeline. The caller must make sure that no cluster still uploads to it.

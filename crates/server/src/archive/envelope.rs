@@ -56,7 +56,7 @@ impl Key {
             || !secret.iter().all(u8::is_ascii_graphic)
         {
             return Err(io::Error::other(
-                "expected one line of at least 32 ASCII characters without spaces, as from `openssl rand -hex 32`",
+                "expected one line of at least 32 ASCII characters without spaces, as from `openssl rand -hex 32`; check the key, and save the file as UTF-8",
             ));
         }
         Ok(Self(Bytes::copy_from_slice(secret)))
@@ -167,5 +167,13 @@ mod tests {
         for invalid in ["", &secret[1..], &format!("{secret}\n{secret}"), &secret.repeat(200)] {
             Key::parse(invalid.as_bytes()).unwrap_err();
         }
+    }
+
+    #[test]
+    fn a_key_in_utf_16_is_rejected_with_the_remedy() {
+        let text = format!("\u{feff}{}\r\n", "0123456789abcdef".repeat(2));
+        let content = Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes));
+        let error = Key::parse(&content).unwrap_err().to_string();
+        assert!(error.contains("save the file as UTF-8"), "{error}");
     }
 }

@@ -71,7 +71,11 @@ pub enum ArchiveError {
 
 fn describe_cause(cause: Option<&Damage>) -> String {
     cause.map_or_else(
-        || "it has expired, lies in a gap, or is after the end of the archive".to_owned(),
+        || {
+            "it is before the start of the archive, has expired, lies in a gap, or is after the end \
+             of the archive"
+                .to_owned()
+        },
         Damage::to_string,
     )
 }

@@ -155,6 +155,12 @@ pub(super) fn describe(error: &Error) -> io::Error {
         _ if cause.contains("InvalidContentType") => {
             "the endpoint does not use TLS; check AWS_ENDPOINT_URL: "
         }
+        _ if text.contains("`external_account") => {
+            "Google's `external_account` credential files are unsupported; use a service account key or the metadata server: "
+        }
+        _ if text.contains("`impersonated_service_account`") => {
+            "Google's `impersonated_service_account` credential files are unsupported; use a service account key or the metadata server: "
+        }
         _ if text.contains("as Duration") => {
             "AWS_TIMEOUT and the other timeouts need a unit, as in 60s: "
         }
@@ -288,5 +294,28 @@ impl Destination for Remote {
             }
             Ok(())
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use object_store::gcp::GoogleCloudStorageBuilder;
+
+    use super::*;
+
+    #[test]
+    fn unsupported_google_credentials_are_named() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for kind in ["external_account", "impersonated_service_account"] {
+            fs::write(&file, format!(r#"{{"type": "{kind}"}}"#)).unwrap();
+            let builder = GoogleCloudStorageBuilder::new()
+                .with_bucket_name("bucket")
+                .with_application_credentials(file.path().to_str().unwrap());
+            let error = describe(&builder.build().unwrap_err()).to_string();
+            assert!(
+                error.contains(&format!("`{kind}` credential files are unsupported")),
+                "{error}"
+            );
+        }
     }
 }

@@ -1,6 +1,6 @@
 //! The order and the choice of timelines, in archives with exact names and times.
 
-use std::ops::RangeInclusive;
+use std::{fs, ops::RangeInclusive};
 
 use prost::Message as _;
 use tempfile::TempDir;
@@ -17,13 +17,13 @@ const SUFFIXES: [[u64; 2]; 2] = [[1, 2], [2, 1]];
 
 struct Fixture {
     archive: Archive,
-    _dir: TempDir,
+    dir: TempDir,
 }
 
 impl Fixture {
     fn new() -> Self {
         let dir = TempDir::new().unwrap();
-        Self { archive: Archive::open(dir.path().to_str().unwrap(), None).unwrap(), _dir: dir }
+        Self { archive: Archive::open(dir.path().to_str().unwrap(), None).unwrap(), dir }
     }
 
     /// Adds the timeline of a restored cluster, which is restorable during `millis`.
@@ -132,4 +132,36 @@ async fn an_original_that_outlasts_a_drill_is_chosen() {
         fixture.add(&drill, Some(&original), 10_600..=20_000).await;
         assert_eq!(fixture.chosen_at(25_000).await, Some(original));
     }
+}
+
+#[tokio::test]
+async fn directories_without_objects_are_not_a_timeline() {
+    let fixture = Fixture::new();
+    let deleted = timeline_name(5_000, 1);
+    fs::create_dir_all(fixture.dir.path().join(&deleted).join("changes")).unwrap();
+    for name in [None, Some(&*deleted)] {
+        let error = fixture.archive.timelines(name).await.unwrap_err();
+        assert!(matches!(error, ArchiveError::Empty), "{error}");
+    }
+
+    let current = timeline_name(10_000, 2);
+    fixture.add(&current, None, 10_000..=20_000).await;
+    let listed = fixture.archive.timelines(None).await.unwrap();
+    assert_eq!(choose(listed, Target::Latest).unwrap().name, current);
+    for name in [&*deleted, "unknown"] {
+        let error = fixture.archive.timelines(Some(name)).await.unwrap_err();
+        assert!(
+            matches!(&error, ArchiveError::Timeline(names) if *names == [&*current]),
+            "{error}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_time_before_the_first_upload_is_not_just_called_expired() {
+    let fixture = Fixture::new();
+    fixture.add(&timeline_name(10_000, 1), None, 10_000..=20_000).await;
+    let listed = fixture.archive.timelines(None).await.unwrap();
+    let error = listed[0].unavailable(Target::Time(system_time(5_000))).to_string();
+    assert!(error.contains("before the start of the archive"), "{error}");
 }
