@@ -286,6 +286,9 @@ fn the_tutorial_undoes_a_deletion_and_the_archive_restores_the_cluster() {
     operator.follow(DEPLOYMENT, "Deploy a cluster", 1..=9);
     MEMBERS.into_iter().for_each(|host| operator.hosts.mount_archive(host));
     operator.follow(ARCHIVE, "Enable continuous backup", ALL_STEPS);
+    let new_login = "unset KONTIKI_ARCHIVE_URL KONTIKI_ARCHIVE_KEY_FILE; . ~/.profile";
+    let verified = operator.hosts.shell(1, &format!("{new_login}; kontiki archive verify"));
+    assert!(verified.is_success, "{}", verified.stderr);
     let output = operator.follow(UNDO, "Tutorial", ALL_STEPS);
     assert_eq!(output, "shop/color\nblue\nshop/limit\n25\nshop/owner\nann\n");
     operator.put("before-the-restore");
