@@ -35,8 +35,7 @@ impl Voters {
         let mut reachable = Vec::new();
         for info in servers {
             let answer = member_at(&info.endpoint).await;
-            // With authentication enabled, a running server denies the request.
-            reachable.push((info.name.clone(), answer.as_ref().err().is_none_or(is_denial)));
+            reachable.push((info.name.clone(), is_response(&answer)));
             let Ok((id, mut server)) = answer else { continue };
             responding.push(id);
             if members.is_none() {
@@ -97,6 +96,16 @@ impl fmt::Display for Shortage {
         let Self { up, count, .. } = self;
         write!(f, "{up} of {count} voters available, {} required for quorum", count / 2 + 1)
     }
+}
+
+/// Whether the server at `endpoint` responds to requests.
+pub(super) async fn responds(endpoint: &str) -> bool {
+    is_response(&member_at(endpoint).await)
+}
+
+/// With authentication enabled, a running server denies the request.
+fn is_response<T>(result: &Result<T, Failure>) -> bool {
+    result.as_ref().err().is_none_or(is_denial)
 }
 
 /// Returns the ID of the member at `endpoint` and a connection to it.

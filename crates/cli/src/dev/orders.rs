@@ -20,8 +20,7 @@ use super::{
     cluster::{Fault, ServerInfo, program_name},
     control::{ControlRequest, send_request},
     data_dir_flag,
-    majority::{Shortage, Voters},
-    watch,
+    majority::{Shortage, Voters, responds},
 };
 use crate::{
     client::{self, Connection},
@@ -299,7 +298,7 @@ impl Steps<'_> {
         let deadline = Instant::now() + START_TIMEOUT;
         while Instant::now() < deadline {
             self.check_running(name).await?;
-            if watch::query_status(&endpoint, None).await.is_some() {
+            if responds(&endpoint).await {
                 return print_line(&format!("{name} is ready"));
             }
             time::sleep(POLL_INTERVAL).await;

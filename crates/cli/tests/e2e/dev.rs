@@ -251,7 +251,7 @@ fn no_dev_command_causes_quorum_loss() {
 }
 
 #[test]
-fn the_quorum_check_counts_servers_that_require_authentication() {
+fn kill_and_start_recognize_servers_that_require_authentication() {
     let _shared = shared();
     run(async {
         let dir = directory();
@@ -273,6 +273,10 @@ fn the_quorum_check_counts_servers_that_require_authentication() {
         done(&["dev", "kill", "n1", "--data-dir", data_dir]);
         let told = refused(&["dev", "kill", "n2", "--data-dir", data_dir]);
         assert!(told.contains("would leave 1 of 3 voters available"), "{told}");
+
+        // A restarted server might respond before it has applied the change, but a resumed one has it.
+        done(&["dev", "pause", "n2", "--data-dir", data_dir]);
+        assert_eq!(done(&["dev", "start", "n2", "--data-dir", data_dir]), "n2 is ready\n");
     });
 }
 
