@@ -8,7 +8,7 @@ use std::{
 use console::{Alignment, measure_text_width, pad_str};
 use kontiki_server::proto::{
     etcdserverpb::{Member, StatusResponse},
-    kontikipb::{HealthProblem, HealthResponse, RedundancyResponse},
+    kontikipb::{HealthProblem, HealthResponse, MemberHealth, RedundancyResponse},
 };
 use textwrap::{Options, WordSplitter};
 
@@ -61,7 +61,9 @@ impl Overview<'_> {
         for member in observed.clone() {
             self.write_errors(member, out)?;
         }
-        let is_unavailable = self.health().is_some_and(|it| it.tolerated_failures == Some(-1));
+        let is_unavailable = self
+            .health()
+            .is_some_and(|view| view.tolerated_failures == Some(-1) && !lacks_only_space(view));
         if self.leader().is_none() || is_unavailable {
             writeln!(out, "\nWhat each responding member knows:")?;
             let rows: Vec<_> = observed.map(|member| self.knowledge_row(member)).collect();
@@ -78,6 +80,9 @@ impl Overview<'_> {
         };
         let mut line = match health.tolerated_failures {
             Some(count @ 0..) => format!("{count} of {}", health.tolerated_failures_max),
+            Some(_) if lacks_only_space(health) => {
+                "none, and writes are rejected for lack of space".to_owned()
+            }
             Some(_) => "none, and there is no usable quorum".to_owned(),
             None => "unknown".to_owned(),
         };
@@ -222,6 +227,19 @@ impl Overview<'_> {
     }
 }
 
+/// Whether the leader reaches a quorum, but that needs full members. They still confirm reads.
+fn lacks_only_space(view: &HealthResponse) -> bool {
+    let is_full =
+        |voter: &MemberHealth| voter.problems.iter().any(|problem| problem.name == "disk_full");
+    let is_working = |voter: &MemberHealth| {
+        let is_unreachable = voter.problems.iter().any(HealthProblem::is_unreachable);
+        voter.problems.is_empty() || (is_full(voter) && !is_unreachable)
+    };
+    let voters = || view.members.iter().filter(|member| member.is_voter);
+    let working = voters().filter(|voter| is_working(voter)).count();
+    view.leader != 0 && voters().any(is_full) && voters().count() / 2 < working
+}
+
 /// The description may contain the name of a member, which any text can be.
 fn describe(problem: &HealthProblem) -> String {
     visible(&problem.description)
@@ -276,7 +294,7 @@ fn wrap(text: &str, width: usize) -> Vec<Cow<'_, str>> {
 
 #[cfg(test)]
 mod tests {
-    use kontiki_server::proto::{etcdserverpb::ResponseHeader, kontikipb::MemberHealth};
+    use kontiki_server::proto::etcdserverpb::ResponseHeader;
 
     use super::*;
 
@@ -313,5 +331,34 @@ mod tests {
             assert!(out.contains(part), "{part}: {out}");
         }
         assert!(!out.contains(&ids[1].to_string()) && !out.contains('\x1b'), "{out}");
+    }
+
+    #[test]
+    fn full_disks_are_not_called_a_lost_quorum() {
+        let voter = |name: &str| {
+            let mut problem = HealthProblem::default();
+            problem.name = name.to_owned();
+            let mut member = MemberHealth::default();
+            member.is_voter = true;
+            member.problems.extend((!name.is_empty()).then_some(problem));
+            member
+        };
+        for (problems, expected) in [
+            (["disk_full", "disk_full", "disk_full"], "writes are rejected for lack of space"),
+            (["", "disk_full", "unreachable"], "writes are rejected for lack of space"),
+            (["disk_full", "unreachable", "unreachable"], "there is no usable quorum"),
+        ] {
+            let mut health = HealthResponse::default();
+            health.leader = 1;
+            health.tolerated_failures = Some(-1);
+            health.members = problems.map(voter).into();
+            let status = &StatusResponse::default();
+            let observed = vec![Observed { status, health: Some(health) }];
+            let redundancy = &RedundancyResponse::default();
+            let mut out = Vec::new();
+            Overview { members: &[], redundancy, observed }.write_tolerance(&mut out).unwrap();
+            let out = String::from_utf8(out).unwrap();
+            assert_eq!(out, format!("Failures tolerated: none, and {expected}\n"));
+        }
     }
 }
