@@ -1,9 +1,9 @@
 //! The `snapshot restore` command: creates a new cluster from a backup.
 
 use std::{
-    env,
+    env, fs,
     io::{self, Write as _},
-    path::PathBuf,
+    path::{Path, PathBuf},
     time::Duration,
 };
 
@@ -11,7 +11,7 @@ use clap::Args;
 use kontiki_server::{Restore, Restored, ServerConfig, archive::DEFAULT_BUMP};
 
 use super::{archive::highest_archived_revision, snapshot::to_failure};
-use crate::{archive_source::warn, failure::Failure, program::Program, progress::Progress};
+use crate::{archive_source::warn, failure::Failure, program::Program, progress::Progress, shell};
 
 #[derive(Args, Debug)]
 pub(super) struct RestoreArgs {
@@ -214,6 +214,16 @@ pub(super) fn print_next_steps(
     let (keys, revision) = (restored.keys, restored.revision);
     let noun = if keys == 1 { "key" } else { "keys" };
     writeln!(stdout, "Restored {keys} {noun} at revision {revision} into {}.", dirs.join(", "))?;
+    let configured = configured_data_dir().filter(|configured| {
+        !args.all && servers.iter().any(|server| is_staged_in(configured, &server.data_dir))
+    });
+    if let Some(dir) = &configured {
+        writeln!(
+            stdout,
+            "Move its `member` directory into the data directory, {}.",
+            dir.display()
+        )?;
+    }
     let is_alone = !args.initial_cluster.contains(',');
     if is_alone {
         writeln!(stdout, "Start the server:")?;
@@ -225,9 +235,44 @@ pub(super) fn print_next_steps(
             "Restore the same {source} for every other member of --initial-cluster, then start them all:"
         )?;
     }
-    for (server, dir) in servers.iter().zip(dirs) {
-        let serve = if Program::current() == Program::Kontiki { "kontiki serve" } else { "etcd" };
-        writeln!(stdout, "  {serve} --name {} --data-dir {dir} \u{2026}", server.name)?;
+    for server in servers {
+        let dir = configured.as_ref().unwrap_or(&server.data_dir);
+        writeln!(stdout, "  {}", start_command(&server.name, dir, args.wal_dir.as_deref()))?;
     }
     Ok(())
+}
+
+/// The data directory of this machine's server, which the documented procedures export.
+fn configured_data_dir() -> Option<PathBuf> {
+    let values = ["KONTIKI_DATA_DIR", "ETCD_DATA_DIR"].into_iter().filter_map(env::var_os);
+    values.map(PathBuf::from).find(|dir| !dir.as_os_str().is_empty())
+}
+
+/// Whether `restored` is a staging directory inside `data_dir`. A restore to any other place, as in
+/// a drill, is not meant to replace the server's data.
+fn is_staged_in(data_dir: &Path, restored: &Path) -> bool {
+    let resolved = fs::canonicalize(data_dir).ok().zip(fs::canonicalize(restored).ok());
+    resolved.is_some_and(|(data_dir, restored)| restored.parent() == Some(&data_dir))
+}
+
+fn start_command(name: &str, data_dir: &Path, wal_dir: Option<&Path>) -> String {
+    let serve = if Program::current() == Program::Kontiki { "kontiki serve" } else { "etcd" };
+    let flag =
+        |flag: &str, dir: &Path| format!(" --{flag} {}", shell::quote(&dir.to_string_lossy()));
+    let data_dir = flag("data-dir", data_dir);
+    let wal_dir = wal_dir.map(|dir| flag("wal-dir", dir)).unwrap_or_default();
+    format!("{serve} --name {}{data_dir}{wal_dir} \u{2026}", shell::quote(name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_start_command_is_quoted_and_has_the_log_directory() {
+        assert_eq!(
+            start_command("n 1", Path::new("my data"), Some(Path::new("/wal"))),
+            "kontiki serve --name 'n 1' --data-dir 'my data' --wal-dir /wal \u{2026}"
+        );
+    }
 }

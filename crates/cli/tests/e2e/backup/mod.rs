@@ -11,7 +11,9 @@ use std::{
     process::Command,
 };
 
-use crate::servers::{Process, binary, directory, free_ports, kontiki, run, shared, until};
+use crate::servers::{
+    Process, Servers, binary, directory, free_ports, kontiki, run, shared, until,
+};
 
 fn says(endpoints: &str, line: &str) -> String {
     let mut args: Vec<&str> = line.split(' ').collect();
@@ -126,6 +128,23 @@ fn one_command_restores_a_whole_cluster() {
         .await;
         for at in &at {
             assert_eq!(says(at, "get --prefix --print-value-only "), "1\n2\n");
+        }
+    });
+}
+
+#[test]
+fn the_start_command_of_a_staged_restore_has_the_final_directory() {
+    let _shared = shared();
+    run(async {
+        let mut servers = Servers::unstarted_with(1);
+        servers.start_all().await;
+        servers.command("snapshot save backup.db").unwrap();
+        servers.set_env(0, "KONTIKI_DATA_DIR", "data".to_owned());
+        fs::create_dir_all(servers.dir.path().join("data/staging")).unwrap();
+        for (target, started) in [("data/staging", "data"), ("drill", "drill")] {
+            let restore = format!("snapshot restore backup.db --data-dir {target}");
+            let output = servers.command(&restore).unwrap();
+            assert!(output.ends_with(&format!(" --data-dir {started} \u{2026}\n")), "{output}");
         }
     });
 }
