@@ -46,6 +46,7 @@ mod error;
 mod memory;
 mod net;
 mod platform;
+mod printable;
 pub mod proto;
 mod server;
 mod shutdown;
@@ -81,6 +82,7 @@ pub use {
     environment::allocator::register_allocator,
     kontiki::{unstable::lifecycle::join, with_causes},
     memory::detection::detected_hard_limit,
+    printable::{is_invisible, printable_chars},
     server::{
         inspect::{
             BackupHash, backup_users,

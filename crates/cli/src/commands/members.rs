@@ -278,17 +278,14 @@ fn describe_added(
             let name = if member.id == id { name } else { &member.name };
             member.peer_ur_ls.iter().map(move |url| format!("{name}={url}"))
         });
-        return format!(
-            "{}\n\nETCD_NAME={name:?}\nETCD_INITIAL_CLUSTER={:?}\n\
-             ETCD_INITIAL_ADVERTISE_PEER_URLS={:?}\nETCD_INITIAL_CLUSTER_STATE=\"existing\"",
-            describe_change(
-                before,
-                id,
-                if is_learner { "added as learner to" } else { "added to" }
-            ),
-            cluster.collect::<Vec<_>>().join(","),
-            urls.join(","),
-        );
+        let change = if is_learner { "added as learner to" } else { "added to" };
+        let variables = [
+            shell::assignment("ETCD_NAME", name),
+            shell::assignment("ETCD_INITIAL_CLUSTER", &Vec::from_iter(cluster).join(",")),
+            shell::assignment("ETCD_INITIAL_ADVERTISE_PEER_URLS", &urls.join(",")),
+            shell::assignment("ETCD_INITIAL_CLUSTER_STATE", "existing"),
+        ];
+        return format!("{}\n\n{}", describe_change(before, id, change), variables.join("\n"));
     }
     let fate = if is_learner {
         "The member remains a learner until you run `kontiki members promote`."

@@ -10,7 +10,7 @@ use kontiki_server::proto::{
     mvccpb::KeyValue,
 };
 
-use super::event_name;
+use super::{event_name, visible};
 
 pub(super) fn put(out: &mut dyn Write, answer: &PutResponse, hex: bool) -> io::Result<()> {
     writeln!(out, "OK")?;
@@ -54,7 +54,7 @@ pub(super) fn lease_time_to_live(
     }
     write!(out, "lease {id:016x} granted with TTL({granted_ttl}s), remaining({ttl}s)")?;
     if has_keys {
-        let keys: Vec<_> = keys.iter().map(|key| String::from_utf8_lossy(key)).collect();
+        let keys: Vec<_> = keys.iter().map(visible).collect();
         write!(out, ", attached keys([{}])", keys.join(" "))?;
     }
     writeln!(out)
@@ -84,4 +84,19 @@ fn line(out: &mut dyn Write, bytes: &[u8], hex: bool) -> io::Result<()> {
         out.write_all(bytes)?;
     }
     writeln!(out)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_keys_of_a_lease_cannot_control_the_terminal() {
+        let keys = vec!["größe".into(), "\x1b[2J\n".into()];
+        let answer = LeaseTimeToLiveResponse { keys, ..LeaseTimeToLiveResponse::default() };
+        let mut out = Vec::new();
+        lease_time_to_live(&mut out, &answer, true).unwrap();
+        let out = String::from_utf8(out).unwrap();
+        assert!(out.ends_with("attached keys([größe \\x1b[2J\\n])\n"), "{out}");
+    }
 }

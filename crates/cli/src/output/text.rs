@@ -2,6 +2,7 @@
 
 use kontiki_server::proto::etcdserverpb::{Member, StatusResponse};
 use kontiki_server::proto::kontikipb::WitnessStatus;
+use kontiki_server::{is_invisible, printable_chars};
 
 /// Formats a size as etcdctl does: in powers of 1,000, with at least two digits, as in `20 kB`.
 pub(crate) fn size(bytes: i64) -> String {
@@ -85,8 +86,9 @@ pub(crate) fn quoted(bytes: &[u8]) -> String {
                 '\t' => out.push_str("\\t"),
                 '\u{b}' => out.push_str("\\v"),
                 c if c < ' ' || c == '\u{7f}' => out.push_str(&format!("\\x{:02x}", u32::from(c))),
-                c if is_invisible(c) => out.push_str(&format!("\\u{:04x}", u32::from(c))),
-                c => out.push(c),
+                c if !is_invisible(c) => out.push(c),
+                '\u{10000}'.. => out.push_str(&format!("\\U{:08x}", u32::from(c))),
+                c => out.push_str(&format!("\\u{:04x}", u32::from(c))),
             }
         }
         for byte in chunk.invalid() {
@@ -97,15 +99,12 @@ pub(crate) fn quoted(bytes: &[u8]) -> String {
     out
 }
 
-/// Whether a character is a terminal control character, or changes the text direction.
-fn is_invisible(c: char) -> bool {
-    c.is_control()
-        || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}')
-}
-
-/// Returns the name of a user, role or member, escaped if it could mislead the reader.
-pub(crate) fn visible(name: &str) -> String {
-    if name.contains(is_invisible) { shown(name.as_bytes()) } else { name.to_owned() }
+/// Returns a name or a key, escaped only if it is not text or could mislead the reader.
+pub(crate) fn visible(name: &(impl AsRef<[u8]> + ?Sized)) -> String {
+    match str::from_utf8(name.as_ref()) {
+        Ok(text) if printable_chars(text).all(|(_, is_printable)| is_printable) => text.to_owned(),
+        _ => shown(name.as_ref()),
+    }
 }
 
 /// Returns the name of a member, or its ID until it has started.
@@ -147,5 +146,14 @@ mod tests {
         assert_eq!(quoted(b"a\"b\\c\n\x00\xff\x7f"), r#""a\"b\\c\n\x00\xff\x7f""#);
         assert_eq!(quoted("grün".as_bytes()), "\"grün\"");
         assert_eq!(shown(b"say \"hi\"\n"), "say \"hi\"\\n");
+    }
+
+    #[test]
+    fn only_misleading_names_are_escaped() {
+        for text in [r#"it's "a\b""#, "größe/", "cafe\u{301}", "👩\u{200d}💻"] {
+            assert_eq!(visible(text), text);
+        }
+        assert_eq!(visible("root\u{200d}\u{e0041}"), r"root\u200d\U000e0041");
+        assert_eq!(visible(b"\x1b[2J\xff"), r"\x1b[2J\xff");
     }
 }

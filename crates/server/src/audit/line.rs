@@ -4,6 +4,8 @@ use std::{fmt::Display, io::Write as _, time::SystemTime};
 
 use chrono::{DateTime, SecondsFormat, Utc};
 
+use crate::printable::printable_chars;
+
 /// Longer text is truncated, so that one request cannot displace many records.
 const TEXT_BYTES_MAX: usize = 4096;
 
@@ -64,23 +66,34 @@ impl Line<'_> {
         self.number(name, format_args!("\"{value}\""));
     }
 
-    /// Adds a string that is printable ASCII even after JSON decoding, so that it is safe in a terminal.
+    /// Adds a string that is printable even after JSON decoding, so that it is safe in a terminal.
     pub(crate) fn text(&mut self, name: &str, value: impl AsRef<[u8]>) {
         let value = value.as_ref();
         self.name(name);
         self.out.push(b'"');
-        for &byte in value.iter().take(self.text_bytes_max) {
-            match byte {
-                b'"' => self.out.extend_from_slice(br#"\""#),
-                b'\\' => self.out.extend_from_slice(br"\\\\"),
-                b' '..=b'~' => self.out.push(byte),
-                _ => write!(self.out, r"\\x{byte:02x}").expect("writing to memory cannot fail"),
+        for chunk in value[..value.len().min(self.text_bytes_max)].utf8_chunks() {
+            for (c, is_printable) in printable_chars(chunk.valid()) {
+                let mut buffer = [0; 4];
+                let bytes = c.encode_utf8(&mut buffer).as_bytes();
+                match c {
+                    '"' => self.out.extend_from_slice(br#"\""#),
+                    '\\' => self.out.extend_from_slice(br"\\\\"),
+                    _ if is_printable => self.out.extend_from_slice(bytes),
+                    _ => self.escape(bytes),
+                }
             }
+            self.escape(chunk.invalid());
         }
         if self.text_bytes_max < value.len() {
             self.out.extend_from_slice(br"\\...");
         }
         self.out.push(b'"');
+    }
+
+    fn escape(&mut self, bytes: &[u8]) {
+        for byte in bytes {
+            write!(self.out, r"\\x{byte:02x}").expect("writing to memory cannot fail");
+        }
     }
 
     /// Adds an array of objects, unless it is empty.
@@ -120,18 +133,37 @@ impl Line<'_> {
 mod tests {
     use super::*;
 
+    fn record(key: &[u8]) -> String {
+        let mut out = Vec::new();
+        Line::write(&mut out, "n1", "Put", |line| line.text("key", key));
+        String::from_utf8(out).unwrap()
+    }
+
+    fn decoded(key: &[u8]) -> String {
+        let record: serde_json::Value = serde_json::from_str(&record(key)).unwrap();
+        record["key"].as_str().unwrap().to_owned()
+    }
+
     #[test]
     fn any_key_stays_one_printable_string() {
-        let decoded = |key: &[u8]| {
-            let mut out = Vec::new();
-            Line::write(&mut out, "n1", "Put", |line| line.text("key", key));
-            serde_json::from_slice::<serde_json::Value>(&out).unwrap()["key"]
-                .as_str()
-                .unwrap()
-                .to_owned()
-        };
         assert_eq!(decoded(b"a\"}\n\\x\x1b\xff"), r#"a"}\x0a\\x\x1b\xff"#);
         assert!(!decoded(&Vec::from_iter(0..=255)).contains(char::is_control));
         assert_eq!(decoded(&[b'k'; 5000]), "k".repeat(4096) + r"\...");
+    }
+
+    #[test]
+    fn a_search_finds_text_in_any_script() {
+        for key in ["größe/", "cafe\u{301}", "設定/", "👩\u{200d}💻"] {
+            let record = record(key.as_bytes());
+            assert!(record.contains(&format!(r#""key":"{key}""#)), "{record}");
+        }
+    }
+
+    #[test]
+    fn invisible_and_truncated_characters_are_escaped() {
+        let misleading = "a\u{200d}\u{9b}\u{202e}";
+        assert_eq!(decoded(misleading.as_bytes()), r"a\xe2\x80\x8d\xc2\x9b\xe2\x80\xae");
+        let start = "k".repeat(TEXT_BYTES_MAX - 1);
+        assert_eq!(decoded(format!("{start}ö").as_bytes()), start + r"\xc3\...");
     }
 }

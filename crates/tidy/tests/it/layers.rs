@@ -21,6 +21,7 @@ const SERVER_LAYERS: &[&str] = &[
     "status",
     "shutdown",
     "proto",
+    "printable",
     "platform",
 ];
 

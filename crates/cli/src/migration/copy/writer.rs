@@ -24,7 +24,7 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::{leases::Leases, side::Side};
-use crate::{client::retry::is_transient, failure::Failure};
+use crate::{client::retry::is_transient, failure::Failure, output::visible};
 
 /// A put or a deletion at the destination.
 #[derive(Clone, Debug)]
@@ -221,7 +221,7 @@ impl Writer {
                     format!(
                         "aborting because another import has started writing to the destination: \
                          the key {} was modified",
-                        String::from_utf8_lossy(&key)
+                        visible(&key)
                     ),
                 ))
             }
@@ -256,7 +256,7 @@ pub(super) fn failure(to: &Side, status: &Status, key: &[u8]) -> Failure {
     Failure::new(format!(
         "{failure}; restart the destination servers with a --max-request-bytes large enough for the \
          key {}",
-        String::from_utf8_lossy(key)
+        visible(key)
     ))
 }
 

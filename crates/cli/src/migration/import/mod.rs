@@ -426,7 +426,7 @@ impl Import {
 
     fn report_repair(&self, compared: &Compared, repairs: u32) -> Result<(), Failure> {
         let Compared { different, first, .. } = compared;
-        let first = String::from_utf8_lossy(first.as_deref().unwrap_or_default()).into_owned();
+        let first = visible(first.as_deref().unwrap_or_default());
         if REPAIRS_MAX < repairs {
             return Err(Failure::new(format!(
                 "{different} keys still differ after repeated copies (first key: {first}); \
