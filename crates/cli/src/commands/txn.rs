@@ -1,6 +1,6 @@
 //! The `txn` command: reads a transaction in etcdctl's text format and sends it.
 
-use std::io::{self, BufRead as _, IsTerminal as _, Read as _};
+use std::io::{self, IsTerminal as _, Read as _};
 
 use clap::Args;
 
@@ -19,29 +19,11 @@ pub(super) async fn txn(
     client: &ClientArgs,
     stdout: &mut dyn io::Write,
 ) -> Result<(), Failure> {
-    let is_prompting = args.interactive || io::stdin().is_terminal();
-    let mut lines: Box<dyn Iterator<Item = io::Result<String>>> = if is_prompting {
-        Box::new(io::stdin().lock().lines())
+    let transaction = if args.interactive || io::stdin().is_terminal() {
+        txn_text::prompt(io::stdin(), stdout)?
     } else {
-        Box::new(io::Cursor::new(text_of_stdin()?).lines())
+        txn_text::parse(&text_of_stdin()?)?
     };
-    let transaction = txn_text::read(|list| {
-        let mut read = Vec::new();
-        if is_prompting {
-            writeln!(stdout, "{}:", list.prompt())?;
-            stdout.flush()?;
-        }
-        loop {
-            let Some(line) = lines.next() else { return list.end(read) };
-            let line =
-                line.map_err(|error| Failure::input(format!("cannot read stdin: {error}")))?;
-            // As in etcdctl, a whitespace-only line counts as empty.
-            match line.trim() {
-                "" => return Ok(read),
-                line => read.push(line.to_owned()),
-            }
-        }
-    })?;
     let mut server = client.connect().await?;
     let answer = client.with_timeout(server.txn(transaction)).await?;
     Ok(client.output(stdout).txn(&answer)?)

@@ -1,7 +1,11 @@
 //! Parses etcdctl's text format for transactions. It has three lists: comparisons, success requests
 //! and failure requests. Each list ends with an empty line.
 
-use std::{ffi::OsString, os::unix::ffi::OsStringExt as _};
+use std::{
+    ffi::OsString,
+    io::{self, BufRead, BufReader, Read, Write},
+    os::unix::ffi::OsStringExt as _,
+};
 
 use clap::Parser;
 use kontiki_server::proto::etcdserverpb::{
@@ -11,7 +15,11 @@ use kontiki_server::proto::etcdserverpb::{
 };
 
 use super::kv::{DelArgs, GetArgs, PutArgs};
-use crate::{arguments, failure::Failure};
+use crate::{
+    arguments,
+    failure::Failure,
+    go_literal::{UNTERMINATED, parse_string},
+};
 
 pub(super) const HELP: &str = "\
 The input has three sections: the comparisons, the requests to run if all comparisons succeed, and
@@ -20,6 +28,7 @@ the end of the input.
 
 A comparison has the form TARGET(\"KEY\") OP \"VALUE\". TARGET is value, version, create, mod or
 lease (in hexadecimal). OP is =, !=, < or >. A request is a put, get or del command with its flags.
+Strings in double quotes support the escape sequences of Go.
 
 Example:
   kontiki txn <<'END'
@@ -34,14 +43,14 @@ Example:
 
 /// One of the three lists.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum List {
+enum List {
     Compares,
     Success,
     Failure,
 }
 
 impl List {
-    pub(super) const fn prompt(self) -> &'static str {
+    const fn prompt(self) -> &'static str {
         match self {
             Self::Compares => "compares",
             Self::Success => "success requests (get, put, del)",
@@ -49,10 +58,27 @@ impl List {
         }
     }
 
-    /// The advice for input that ends inside this list. An incomplete transaction is never sent.
-    pub(super) fn end(self, read: Vec<String>) -> Result<Vec<String>, Failure> {
+    /// Prompts for this list, and returns its lines without the empty one.
+    fn read(
+        self,
+        input: &mut dyn BufRead,
+        prompts: &mut dyn Write,
+    ) -> Result<Vec<String>, Failure> {
+        writeln!(prompts, "{}:", self.prompt())?;
+        prompts.flush()?;
+        let mut lines = Vec::new();
+        for line in input.lines() {
+            let line =
+                line.map_err(|error| Failure::input(format!("cannot read stdin: {error}")))?;
+            // As in etcdctl, a whitespace-only line counts as empty.
+            match line.trim() {
+                "" => return Ok(lines),
+                line => lines.push(line.to_owned()),
+            }
+        }
+        // An incomplete transaction is never sent.
         match self {
-            Self::Failure => Ok(read),
+            Self::Failure => Ok(lines),
             Self::Compares | Self::Success => Err(Failure::input(format!(
                 "unexpected end of input in the {}; end each section with an empty line",
                 self.prompt()
@@ -61,10 +87,25 @@ impl List {
     }
 }
 
-/// Builds a transaction from its lines; `next` reads one list, without its empty line.
-pub(super) fn read(
-    mut next: impl FnMut(List) -> Result<Vec<String>, Failure>,
-) -> Result<TxnRequest, Failure> {
+/// Parses a text that consists of one transaction.
+pub(super) fn parse(text: &str) -> Result<TxnRequest, Failure> {
+    let mut input = text.as_bytes();
+    let transaction = read(&mut input, &mut io::sink())?;
+    reject_excess(input)?;
+    Ok(transaction)
+}
+
+/// Prompts for a transaction.
+pub(super) fn prompt(input: impl Read, prompts: &mut dyn Write) -> Result<TxnRequest, Failure> {
+    let mut input = BufReader::new(input);
+    let transaction = read(&mut input, prompts)?;
+    // The writer waits for the response, so only the input that has already arrived is checked.
+    reject_excess(input.buffer())?;
+    Ok(transaction)
+}
+
+fn read(input: &mut dyn BufRead, prompts: &mut dyn Write) -> Result<TxnRequest, Failure> {
+    let mut next = |list: List| list.read(input, prompts);
     let compare =
         next(List::Compares)?.iter().map(|line| compare(line)).collect::<Result<_, _>>()?;
     let success =
@@ -74,12 +115,23 @@ pub(super) fn read(
     Ok(TxnRequest { compare, success, failure })
 }
 
+/// etcdctl ignores what follows the last list, so one empty line too many silently drops requests.
+fn reject_excess(rest: &[u8]) -> Result<(), Failure> {
+    if String::from_utf8_lossy(rest).trim().is_empty() {
+        return Ok(());
+    }
+    Err(Failure::input(
+        "unexpected input after the failure requests, so nothing was sent; each empty line ends \
+         one of the three sections, so remove any extra one",
+    ))
+}
+
 /// `mod("key") > "0"`
 fn compare(line: &str) -> Result<Compare, Failure> {
     let malformed = |what: &str| Failure::input(format!("malformed comparison: {line} ({what})"));
     let (target, rest) = line.split_once('(').ok_or_else(|| malformed("missing `(`"))?;
     let rest = rest.trim_start();
-    let (key, rest) = quoted(rest).ok_or_else(|| malformed("the key must be in quotes"))?;
+    let (key, rest) = quoted("key", rest).map_err(|cause| malformed(&cause))?;
     let rest = rest
         .trim_start()
         .strip_prefix(')')
@@ -94,8 +146,7 @@ fn compare(line: &str) -> Result<Compare, Failure> {
         ">" => CompareResult::Greater,
         _ => return Err(malformed("the operator must be one of = != < >")),
     };
-    let (value, rest) =
-        quoted(rest.trim_start()).ok_or_else(|| malformed("the value must be in quotes"))?;
+    let (value, rest) = quoted("value", rest.trim_start()).map_err(|cause| malformed(&cause))?;
     if !rest.trim().is_empty() {
         return Err(malformed("unexpected text after the value"));
     }
@@ -121,6 +172,15 @@ fn compare(line: &str) -> Result<Compare, Failure> {
     })
 }
 
+/// Parses the string at the start of `text`, which is the `part` of a comparison.
+fn quoted<'a>(part: &str, text: &'a str) -> Result<(Vec<u8>, &'a str), String> {
+    if text.starts_with(['"', '`']) {
+        parse_string(text)
+    } else {
+        Err(format!("the {part} must be in quotes"))
+    }
+}
+
 /// A line of requests, parsed by the flags of the commands of the same name.
 #[derive(Debug, Parser)]
 #[command(no_binary_name = true, disable_help_flag = true, disable_help_subcommand = true)]
@@ -131,18 +191,16 @@ enum RequestLine {
 }
 
 fn request(line: &str) -> Result<RequestOp, Failure> {
-    let words = words(line).ok_or_else(|| {
-        Failure::input(format!("invalid txn request: {line} (unterminated quote)"))
-    })?;
+    let invalid = |cause: &str| Failure::input(format!("invalid txn request: {line} ({cause})"));
+    let words = words(line).map_err(|cause| invalid(&cause))?;
     let parsed = arguments::parse_line::<RequestLine>(words).map_err(|error| {
         let text = error.to_string();
-        let reason = text.lines().next().unwrap_or_default().trim_start_matches("error: ");
-        Failure::input(format!("invalid txn request: {line} ({reason})"))
+        invalid(text.lines().next().unwrap_or_default().trim_start_matches("error: "))
     })?;
     let request = match parsed {
-        RequestLine::Put(put) => Request::RequestPut(put.request().ok_or_else(|| {
-            Failure::input(format!("invalid txn request: {line} (put requires a value)"))
-        })?),
+        RequestLine::Put(put) => {
+            Request::RequestPut(put.request().ok_or_else(|| invalid("put requires a value"))?)
+        }
         RequestLine::Get(get) => Request::RequestRange(get.request()),
         RequestLine::Del(del) => Request::RequestDeleteRange(del.request()),
     };
@@ -150,18 +208,18 @@ fn request(line: &str) -> Result<RequestOp, Failure> {
 }
 
 /// Splits a line into words. Double quotes support Go's escapes; single quotes are literal.
-pub(super) fn words(line: &str) -> Option<Vec<OsString>> {
+pub(super) fn words(line: &str) -> Result<Vec<OsString>, String> {
     let mut words = Vec::new();
     let mut rest = line.trim_start();
     while let Some(first) = rest.chars().next() {
         let word;
         match first {
             '"' => {
-                let (bytes, after) = quoted(rest)?;
+                let (bytes, after) = parse_string(rest)?;
                 (word, rest) = (OsString::from_vec(bytes), after);
             }
             '\'' => {
-                let (text, after) = rest.strip_prefix('\'')?.split_once('\'')?;
+                let (text, after) = rest[1..].split_once('\'').ok_or(UNTERMINATED)?;
                 (word, rest) = (text.into(), after);
             }
             _ => {
@@ -173,37 +231,7 @@ pub(super) fn words(line: &str) -> Option<Vec<OsString>> {
         words.push(word);
         rest = rest.trim_start();
     }
-    Some(words)
-}
-
-/// Reads a string in double quotes at the start of `text`; returns its bytes and what follows.
-fn quoted(text: &str) -> Option<(Vec<u8>, &str)> {
-    let mut bytes = Vec::new();
-    let body = text.strip_prefix('"')?;
-    let mut chars = body.char_indices();
-    while let Some((at, c)) = chars.next() {
-        match c {
-            '"' => return Some((bytes, body.get(at + 1..)?)),
-            '\\' => {
-                let (_, escape) = chars.next()?;
-                match escape {
-                    'n' => bytes.push(b'\n'),
-                    't' => bytes.push(b'\t'),
-                    'r' => bytes.push(b'\r'),
-                    '\\' | '"' => bytes.push(u8::try_from(escape).ok()?),
-                    'x' => {
-                        let (start, _) = chars.next()?;
-                        chars.next()?;
-                        let digits = body.get(start..start + 2)?;
-                        bytes.push(u8::from_str_radix(digits, 16).ok()?);
-                    }
-                    _ => return None,
-                }
-            }
-            _ => bytes.extend_from_slice(c.encode_utf8(&mut [0; 4]).as_bytes()),
-        }
-    }
-    None
+    Ok(words)
 }
 
 #[cfg(test)]
@@ -213,18 +241,7 @@ mod tests {
     use super::*;
 
     fn parse(text: &str) -> Result<TxnRequest, String> {
-        let mut lines = text.lines().map(str::to_owned);
-        let transaction = read(|list| {
-            let mut read = Vec::new();
-            loop {
-                match lines.next() {
-                    None => return list.end(read),
-                    Some(line) if line.is_empty() => return Ok(read),
-                    Some(line) => read.push(line),
-                }
-            }
-        });
-        transaction.map_err(|failure| failure.to_string())
+        super::parse(text).map_err(|failure| failure.to_string())
     }
 
     #[test]
@@ -313,13 +330,31 @@ del 'k x'
     }
 
     #[test]
-    fn strings_support_go_escape_sequences() {
-        assert_eq!(
-            quoted(r#""a\"b\\\x00\xff\n" rest"#),
-            Some((b"a\"b\\\0\xff\n".to_vec(), " rest"))
-        );
-        for bad in [r#""open"#, r#""\q""#, r#""\x1""#, r#""\xé""#, "none"] {
-            assert_eq!(quoted(bad), None, "{bad}");
+    fn comparisons_and_requests_accept_go_strings() {
+        let escaped = "value(`a\\`) = \"\\101\"\n\nput k \"caf\\u00e9\\a\"\n\n";
+        let plain = "value(\"a\\\\\") = \"A\"\n\nput k café\x07\n\n";
+        assert_eq!(parse(escaped).unwrap(), parse(plain).unwrap());
+        for text in ["value(\"k\") = \"\\q\"\n\n\n", "\nput k \"\\q\"\n\n"] {
+            let error = parse(text).unwrap_err();
+            assert!(error.contains(r"invalid escape sequence \q"), "{error}");
         }
+    }
+
+    #[test]
+    fn input_after_the_last_section_is_rejected() {
+        for text in ["\n\n\nput late 1\n\n", "\nput a 1\n\nput b 2\n\n \nput late 1"] {
+            let prompted = prompt(text.as_bytes(), &mut io::sink()).unwrap_err().to_string();
+            for error in [parse(text).unwrap_err(), prompted] {
+                assert!(error.contains("unexpected input after the failure requests"), "{error}");
+            }
+        }
+        parse("\nput a 1\n\n\n \r\n\n").unwrap();
+    }
+
+    #[test]
+    fn a_prompted_transaction_does_not_wait_for_the_end_of_the_input() {
+        let (reader, mut writer) = io::pipe().unwrap();
+        writer.write_all(b"\nput a 1\n\n\n").unwrap();
+        assert_eq!(prompt(reader, &mut io::sink()).unwrap().success.len(), 1);
     }
 }

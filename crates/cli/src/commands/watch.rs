@@ -332,7 +332,7 @@ fn cancel_reason(answer: &pb::WatchResponse, is_etcdctl: bool) -> String {
 }
 
 fn parse(line: &str) -> Result<Line, String> {
-    let words = words(line).ok_or("unterminated quote")?;
+    let words = words(line)?;
     let line = arguments::parse_line(words).map_err(|error| {
         let text = error.to_string();
         let reason: Vec<&str> = text.lines().take_while(|line| !line.is_empty()).collect();
