@@ -62,6 +62,10 @@ impl Failure {
         self.code == 2
     }
 
+    pub(crate) const fn is_input(&self) -> bool {
+        self.code == 3
+    }
+
     pub(crate) const fn code(&self) -> u8 {
         self.code
     }

@@ -18,6 +18,7 @@ mod migration;
 #[cfg(feature = "sim")]
 mod opener;
 mod output;
+mod password;
 mod platform;
 mod pod;
 mod program;

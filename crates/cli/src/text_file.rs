@@ -1,5 +1,10 @@
 //! Decodes text files, including those that editors and shells on Windows write.
 
+use std::io::{BufRead, Read as _};
+
+/// Bounds the memory for an input without line breaks.
+const LINE_BYTES_MAX: u64 = 64 << 10;
+
 /// Decodes UTF-8, or UTF-16 with a byte order mark.
 ///
 /// # Errors
@@ -17,6 +22,19 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<String, String> {
         return Ok(text.into_owned());
     };
     Err(format!("{cause}; save the file as UTF-8"))
+}
+
+/// Reads and [decodes](decode) one line, without its line ending. Returns `None` at the end of the
+/// input.
+pub(crate) fn read_line(input: impl BufRead) -> Result<Option<String>, String> {
+    let mut input = input.take(LINE_BYTES_MAX);
+    let mut bytes = Vec::new();
+    input.read_until(b'\n', &mut bytes).map_err(|error| error.to_string())?;
+    // In UTF-16, that byte can be half of any character.
+    if matches!(bytes[..], [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) {
+        input.read_to_end(&mut bytes).map_err(|error| error.to_string())?;
+    }
+    Ok(decode(&bytes)?.lines().next().map(|line| line.trim_end_matches('\r').to_owned()))
 }
 
 #[cfg(test)]
@@ -52,6 +70,28 @@ mod tests {
         ] {
             let error = decode(bytes).unwrap_err();
             assert!(error.contains(cause), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_line_is_decoded_like_a_file() {
+        // The encoding of U+010A in UTF-16 contains the byte of a line feed.
+        let marked = "\u{feff} p\u{10a}w \r\nnext\r\n";
+        for bytes in [
+            marked.as_bytes(),
+            &utf_16(marked, u16::to_le_bytes),
+            &utf_16(marked, u16::to_be_bytes),
+        ] {
+            assert_eq!(read_line(bytes), Ok(Some(" p\u{10a}w ".to_owned())), "{bytes:x?}");
+        }
+        assert!(read_line(&b"n\xe4\n"[..]).unwrap_err().contains("save the file as UTF-8"));
+    }
+
+    #[test]
+    fn an_empty_line_differs_from_the_end_of_the_input() {
+        let mut input = &b"first\n\nlast"[..];
+        for expected in [Some("first"), Some(""), Some("last"), None] {
+            assert_eq!(read_line(&mut input).unwrap().as_deref(), expected);
         }
     }
 }

@@ -24,7 +24,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use tokio::{sync::Notify, task::LocalSet, time};
 
 use crate::{
-    client::{self, Connection, TlsArgs},
+    client::{self, Connection, LoginArgs, TlsArgs},
     duration,
     failure::Failure,
 };
@@ -142,9 +142,8 @@ pub(crate) struct BenchArgs {
     #[arg(long, value_name = "FILE")]
     svg: Option<PathBuf>,
 
-    /// User name and password for authentication
-    #[arg(long, value_name = "NAME:PASSWORD")]
-    user: Option<String>,
+    #[command(flatten)]
+    login: LoginArgs,
 
     #[command(flatten)]
     tls: TlsArgs,
@@ -258,11 +257,8 @@ async fn connect(args: &BenchArgs) -> Result<Vec<Connection>, Failure> {
     let mut connections = Vec::new();
     for endpoint in args.endpoints.iter().cycle().take(args.conns.max(args.endpoints.len())) {
         let mut server = client::connect(endpoint, args.timeout, &args.tls).await?;
-        if let Some(user) = &args.user {
-            let (name, password) = user.split_once(':').unwrap_or((user, ""));
-            let logged_in = server.log_in(name, password).await;
-            logged_in.map_err(|status| Failure::new(client::describe(&status)))?;
-        }
+        let logged_in = args.login.log_in(&mut server)?.await;
+        logged_in.map_err(|status| Failure::new(client::describe(&status)))?;
         connections.push(server);
     }
     Ok(connections)

@@ -10,7 +10,7 @@
 
 mod connection;
 pub(crate) mod lease;
-pub(crate) mod login;
+mod login;
 pub(crate) mod metric;
 pub(crate) mod retry;
 mod tls;
@@ -19,7 +19,6 @@ mod transport;
 use std::{
     env,
     io::{self, Write as _},
-    sync::OnceLock,
     time::Duration,
 };
 
@@ -32,6 +31,7 @@ use crate::{
 use transport::TransportArgs;
 
 pub(crate) use connection::Connection;
+pub(crate) use login::{LoginArgs, is_bad_password};
 pub(crate) use tls::TlsArgs;
 pub(crate) use transport::{connect, connect_over, describe, is_denial};
 
@@ -68,20 +68,8 @@ pub(crate) struct ClientArgs {
     #[arg(long, global = true, value_name = "TIME", default_value = "5s", value_parser = duration::parse)]
     pub(crate) command_timeout: Duration,
 
-    /// User name for authentication; prompts for the password if it is omitted
-    #[arg(long, global = true, value_name = "NAME[:PASSWORD]")]
-    user: Option<String>,
-
-    /// Password for --user
-    #[arg(long, global = true, value_name = "PASSWORD", requires = "user")]
-    password: Option<String>,
-
-    /// JWT to authenticate with, instead of a password
-    #[arg(long, global = true, value_name = "TOKEN", conflicts_with = "user")]
-    auth_jwt_token: Option<String>,
-
-    #[arg(skip)]
-    asked: OnceLock<String>,
+    #[command(flatten)]
+    pub(crate) login: LoginArgs,
 
     #[command(flatten)]
     pub(crate) tls: TlsArgs,
@@ -109,8 +97,7 @@ impl ClientArgs {
         password: Option<String>,
         tls: TlsArgs,
     ) -> Self {
-        let (auth_jwt_token, asked) = (None, OnceLock::new());
-        Self { endpoints, user, password, auth_jwt_token, tls, asked, ..self.clone() }
+        Self { endpoints, login: LoginArgs::new(user, password), tls, ..self.clone() }
     }
 }
 

@@ -127,7 +127,7 @@ impl Failover for Endpoints<'_> {
     }
 
     async fn fail_over(&mut self, status: &Status) -> Result<(), Status> {
-        if classify(status) == Some(Transient::StaleToken) && !self.client.can_log_in() {
+        if classify(status) == Some(Transient::StaleToken) && !self.client.login.can_log_in() {
             return Err(status.clone());
         }
         loop {

@@ -15,7 +15,7 @@ use tokio::{
 };
 use tonic::{Status, transport::Endpoint};
 
-use super::{ClientArgs, Connection, TlsArgs, retry::RETRY_BACKOFF, tls::Route};
+use super::{ClientArgs, Connection, TlsArgs, is_bad_password, retry::RETRY_BACKOFF, tls::Route};
 use crate::{duration, failure::Failure, program::Program};
 
 /// Connection tuning, with etcdctl's flag names.
@@ -113,7 +113,9 @@ impl ClientArgs {
             };
             match connected.await {
                 Ok(server) => return Ok(server),
-                Err(failure) if failure.is_usage() => return Err(ConnectError::Rejected(failure)),
+                Err(failure) if failure.is_usage() || is_bad_password(&failure) => {
+                    return Err(ConnectError::Rejected(failure));
+                }
                 Err(failure) => reasons.push(failure.to_string()),
             }
         }
@@ -147,6 +149,12 @@ impl ClientArgs {
     /// Connects to one server and logs in if a user is given.
     pub(crate) async fn dial(&self, endpoint: &str) -> Result<Connection, Failure> {
         self.log_in(self.open(endpoint).await?).await
+    }
+
+    async fn log_in(&self, mut server: Connection) -> Result<Connection, Failure> {
+        // The command's own request has not been sent yet, so nothing may have been applied.
+        self.read_with_timeout(self.login.log_in(&mut server)?).await?;
+        Ok(server)
     }
 
     async fn open(&self, endpoint: &str) -> Result<Connection, Failure> {

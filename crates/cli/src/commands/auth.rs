@@ -10,13 +10,11 @@ use kontiki_server::proto::{
 use tonic::Status;
 
 use crate::{
-    client::{
-        ClientArgs, Connection,
-        login::{prompt_password, read_line},
-    },
+    client::{ClientArgs, Connection},
     failure::Failure,
     key_range::prefix_end,
     output::{Answer, quoted, visible},
+    password,
     program::Program,
 };
 
@@ -179,7 +177,11 @@ impl Prompt {
     }
 
     fn read(&self, user: &str) -> Result<String, Failure> {
-        if self.interactive { prompt_password(user, true) } else { read_line() }
+        if self.interactive {
+            password::read_new(user)
+        } else {
+            Ok(password::read_line()?.unwrap_or_default())
+        }
     }
 }
 
@@ -407,6 +409,7 @@ pub(super) async fn role(
         }
         RoleAction::RevokePermission { name, keys } => {
             let (key, range_end) = keys.range();
+            let noun = if range_end.is_empty() { "key" } else { "range" };
             let shown = range(keys.key.as_bytes(), &range_end);
             let revoke = pb::AuthRoleRevokePermissionRequest {
                 role: name.clone(),
@@ -416,7 +419,7 @@ pub(super) async fn role(
             let done = client.with_timeout(server.role_revoke_permission(revoke)).await?;
             Answer::new(
                 done.header,
-                format!("Permission of {shown} is revoked from role {}", visible(&name)),
+                format!("Permission of {noun} {shown} is revoked from role {}", visible(&name)),
             )
         }
     };
@@ -445,11 +448,11 @@ fn allowed(mut answer: Answer, permissions: &[Permission]) -> Answer {
 }
 
 fn range(key: &[u8], end: &[u8]) -> String {
-    let key = String::from_utf8_lossy(key);
+    let key = visible(key);
     match end {
-        [] => format!("key {key}"),
-        [0] => format!("range [{key}, <open ended>"),
-        end => format!("range [{key}, {})", String::from_utf8_lossy(end)),
+        [] => key,
+        [0] => format!("[{key}, <open ended>"),
+        end => format!("[{key}, {})", visible(end)),
     }
 }
 
@@ -460,13 +463,34 @@ fn shown(name: &str, permissions: &[Permission]) -> String {
         text += &format!("\n{title}");
         for permission in permissions.iter().filter(|it| it.perm_type() != other) {
             let Permission { key, range_end, .. } = permission;
-            let shown = range(key, range_end).replace("key ", "").replace("range ", "");
             let is_prefix = !key.is_empty() && prefix_end(key) == range_end[..];
-            text += &format!("\n\t{shown}");
+            text += &format!("\n\t{}", range(key, range_end));
             if is_prefix {
-                text += &format!(" (prefix {})", String::from_utf8_lossy(key));
+                text += &format!(" (prefix {})", visible(key));
             }
         }
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_role_shows_its_keys_as_text_without_control_bytes() {
+        for (key, range_end, expected) in [
+            ("größe/", "größe0", "[größe/, größe0) (prefix größe/)"),
+            ("\x1b[2J", "\x1b[2K", r"[\x1b[2J, \x1b[2K) (prefix \x1b[2J)"),
+            ("api key range 1", "", "api key range 1"),
+        ] {
+            let permission = Permission {
+                perm_type: Type::Read.into(),
+                key: key.into(),
+                range_end: range_end.into(),
+            };
+            let text = shown("r", &[permission]);
+            assert_eq!(text, format!("Role r\nKV Read:\n\t{expected}\nKV Write:"));
+        }
+    }
 }

@@ -22,7 +22,7 @@ use tokio::time;
 use tonic::{Code, Status, Streaming};
 
 use crate::{
-    client::{ClientArgs, Connection, describe, retry::RETRY_BACKOFF},
+    client::{ClientArgs, Connection, describe, is_bad_password, retry::RETRY_BACKOFF},
     failure::Failure,
     program::Program,
 };
@@ -70,7 +70,9 @@ impl Download {
             return Ok(Self { is_current, ..download });
         }
         match Box::pin(Self::start_at_any(args, client, true)).await {
-            Err(failure) if args.allow_stale && !failure.is_usage() => {
+            Err(failure)
+                if args.allow_stale && !failure.is_usage() && !is_bad_password(&failure) =>
+            {
                 Box::pin(Self::start_at_any(args, client, false)).await
             }
             result => result,
@@ -99,7 +101,11 @@ impl Download {
             };
             let cause = match attempt.await {
                 Ok(download) => return Ok(download),
-                Err(Unconfirmed::Failed(failure)) if failure.is_usage() => return Err(failure),
+                Err(Unconfirmed::Failed(failure))
+                    if failure.is_usage() || is_bad_password(&failure) =>
+                {
+                    return Err(failure);
+                }
                 Err(Unconfirmed::Failed(failure)) => failure.to_string(),
                 Err(Unconfirmed::NoQuorum) => {
                     lacks_quorum = true;

@@ -14,9 +14,10 @@ use tonic::Code;
 
 use super::{status::members, witness};
 use crate::{
-    client::{ClientArgs, describe},
+    client::{ClientArgs, describe, is_bad_password},
     failure::Failure,
     output::Health,
+    program::Program,
 };
 
 pub(super) const EXAMPLES: &str = "\
@@ -94,6 +95,7 @@ pub(super) async fn endpoint(
         Action::Health => {
             // Concurrently, so that their timeouts overlap.
             let rows = join_all(endpoints.into_iter().map(|at| health_of(at, client))).await;
+            let rows = rows.into_iter().collect::<Result<Vec<_>, _>>()?;
             client.output(stdout).health(&rows)?;
             let is_healthy = rows.iter().all(|row| row.health);
             if is_healthy { Ok(()) } else { Err(Failure::new("unhealthy cluster")) }
@@ -103,7 +105,7 @@ pub(super) async fn endpoint(
                 let mut server = client.dial(endpoint).await?;
                 client.read_with_timeout(server.status(StatusRequest {})).await
             };
-            let (rows, missed) = query_each(&endpoints, "status", ask).await;
+            let (rows, missed) = query_each(&endpoints, "status", ask).await?;
             client.output(stdout).endpoint_status(&rows)?;
             missed
         }
@@ -112,23 +114,27 @@ pub(super) async fn endpoint(
                 let mut server = client.dial(endpoint).await?;
                 client.read_with_timeout(server.hash_kv(HashKvRequest { revision })).await
             };
-            let (rows, missed) = query_each(&endpoints, "hash", ask).await;
+            let (rows, missed) = query_each(&endpoints, "hash", ask).await?;
             client.output(stdout).hashes(&rows)?;
             missed
         }
     }
 }
 
-/// Returns the responses, and a failure if any are missing.
+/// The response of each endpoint, and a failure if any are missing.
+type Responses<T> = (Vec<(String, T)>, Result<(), Failure>);
+
+/// Fails only if the password is bad.
 async fn query_each<T>(
     endpoints: &[String],
     what: &str,
     ask: impl AsyncFn(&str) -> Result<T, Failure>,
-) -> (Vec<(String, T)>, Result<(), Failure>) {
+) -> Result<Responses<T>, Failure> {
     let (mut rows, mut failures) = (Vec::new(), Vec::new());
     for endpoint in endpoints {
         match ask(endpoint).await {
             Ok(answer) => rows.push((endpoint.clone(), answer)),
+            Err(failure) if is_bad_password(&failure) => return Err(failure),
             Err(failure) => {
                 failures
                     .push(format!("Failed to get the {what} of endpoint {endpoint} ({failure})"));
@@ -137,11 +143,11 @@ async fn query_each<T>(
     }
     let missed =
         if failures.is_empty() { Ok(()) } else { Err(Failure::new(failures.join("\n       "))) };
-    (rows, missed)
+    Ok((rows, missed))
 }
 
 /// A server is healthy if it serves a linearizable read and has no alarm.
-async fn health_of(endpoint: String, client: &ClientArgs) -> Health {
+async fn health_of(endpoint: String, client: &ClientArgs) -> Result<Health, Failure> {
     let mut began = Instant::now();
     let checked = async {
         let mut server = client.dial(&endpoint).await?;
@@ -172,11 +178,15 @@ async fn health_of(endpoint: String, client: &ClientArgs) -> Health {
             let names: String = names.collect();
             let health = names.is_empty();
             let error = if health { names } else { format!("Active Alarm(s): {names}") };
-            Health { endpoint, health, took: go_duration(took), error }
+            Ok(Health { endpoint, health, took: go_duration(took), error })
+        }
+        // etcdctl lists every endpoint, and scripts parse that list.
+        Err(failure) if is_bad_password(&failure) && Program::current() != Program::Etcdctl => {
+            Err(failure)
         }
         Err(failure) => {
             let took = go_duration(began.elapsed());
-            Health { endpoint, health: false, took, error: failure.to_string() }
+            Ok(Health { endpoint, health: false, took, error: failure.to_string() })
         }
     }
 }
@@ -195,6 +205,7 @@ pub(super) async fn defrag(
             Ok(()) => {
                 writeln!(stdout, "Finished defragmenting etcd member[{endpoint}]. took {took}")?;
             }
+            Err(failure) if is_bad_password(&failure) => return Err(failure),
             Err(failure) => {
                 has_failed = true;
                 writeln!(

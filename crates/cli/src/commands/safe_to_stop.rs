@@ -10,7 +10,7 @@ use tokio::time::{self, Instant};
 
 use super::members;
 use crate::{
-    client::{ClientArgs, is_denial},
+    client::{ClientArgs, is_bad_password, is_denial},
     duration,
     failure::Failure,
     output::{Format, member_name, visible},
@@ -68,7 +68,7 @@ pub(super) async fn safe_to_stop(
     }
 }
 
-/// Fails only if a flag is invalid. Any other error makes the verdict unknown.
+/// Fails only if a flag or the input is invalid. Any other error makes the verdict unknown.
 async fn check(name: Option<&str>, client: &ClientArgs) -> Result<Answer, Failure> {
     let unknown = |failure: &Failure, is_final| Answer {
         member: name.map(visible),
@@ -80,7 +80,7 @@ async fn check(name: Option<&str>, client: &ClientArgs) -> Result<Answer, Failur
         async { stop_check::assess(&reach(client).await?, client.command_timeout).await };
     let assessment = match assessed.await {
         Ok(assessment) => assessment,
-        Err(failure) if failure.is_usage() => return Err(failure),
+        Err(failure) if failure.is_usage() || failure.is_input() => return Err(failure),
         Err(failure) => return Ok(unknown(&failure, is_denial(&failure))),
     };
     let member = match name.map(|name| id_of(name, &assessment)) {
@@ -123,7 +123,7 @@ async fn reach(client: &ClientArgs) -> Result<Vec<Server>, Failure> {
     for result in join_all(client.endpoints.iter().map(query)).await {
         match result {
             Ok(server) => servers.push(server),
-            Err(failure) if failure.is_usage() => return Err(failure),
+            Err(failure) if failure.is_usage() || is_bad_password(&failure) => return Err(failure),
             Err(failure) => failures.push(failure.to_string()),
         }
     }

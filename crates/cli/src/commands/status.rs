@@ -11,7 +11,7 @@ use kontiki_server::proto::{
 
 use super::{archive::describe_health, witness};
 use crate::{
-    client::ClientArgs,
+    client::{ClientArgs, is_bad_password},
     failure::Failure,
     output::{Format, Observed, Overview, StatusError, member_name, visible},
     program::Program,
@@ -53,6 +53,7 @@ pub(super) async fn status(
     for endpoint in endpoints {
         match status_of(&endpoint, client).await {
             Ok(status) => rows.push((endpoint, status)),
+            Err(failure) if is_bad_password(&failure) => return Err(failure),
             Err(failure) => failures.push(failure.to_string()),
         }
     }

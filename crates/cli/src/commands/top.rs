@@ -15,7 +15,7 @@ use tonic::Code;
 
 use super::status;
 use crate::{
-    client::{ClientArgs, Connection},
+    client::{ClientArgs, Connection, is_bad_password},
     duration,
     failure::Failure,
     output::{self, Format},
@@ -166,7 +166,7 @@ impl Shown {
                     }
                     continue;
                 }
-                let name = String::from_utf8_lossy(&entry.name).escape_debug().to_string();
+                let name = output::visible(&entry.name);
                 let new = Row { name, all: Rate::default(), methods: BTreeMap::new() };
                 let row = rows.entry((entry.kind(), entry.name.to_vec())).or_insert(new);
                 row.all.add(rate);
@@ -358,6 +358,10 @@ async fn query(
                     Ok(Err(status)) => Err(crate::client::describe(&status)),
                     Err(_) => Err(format!("request timed out after {:?}", client.command_timeout)),
                 }
+            }
+            Err(failure) if is_bad_password(&failure) => {
+                failures.push(failure.to_string());
+                break;
             }
             Err(failure) => Err(failure.to_string()),
         };

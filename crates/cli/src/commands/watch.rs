@@ -164,12 +164,12 @@ pub(super) async fn watch(
 ) -> Result<(), Failure> {
     let mut session =
         Session { watchers: Vec::new(), lines: None, is_interactive: args.interactive };
-    if args.interactive {
-        session.lines = Some(lines_of_stdin());
-    } else {
+    if !session.is_interactive {
         session.watchers.push(Watcher::new(args.with_key().map_err(Failure::usage)?));
     }
     let mut servers = Endpoints::new(client, client.connect().await?);
+    // The reader keeps stdin locked, so it starts only after the login has read its password.
+    session.lines = session.is_interactive.then(lines_of_stdin);
     // Each watcher resumes after the last revision that it has printed.
     let ended = retry(&mut servers, None, async |server| {
         match session.follow(client, server, stdout).await {
@@ -313,7 +313,8 @@ impl Watcher {
 /// which it was opened, so all its watchers must move to a new one.
 fn stale_token(client: &ClientArgs, answer: &pb::WatchResponse) -> Option<Status> {
     let status = answer.canceled.then(|| Status::failed_precondition(&answer.cancel_reason))?;
-    (client.can_log_in() && classify(&status) == Some(Transient::StaleToken)).then_some(status)
+    (client.login.can_log_in() && classify(&status) == Some(Transient::StaleToken))
+        .then_some(status)
 }
 
 /// Scripts match etcdctl's wording.

@@ -31,8 +31,14 @@ use crate::program::Program;
 pub(super) const PREFIXES: [&str; 2] = ["KONTIKI_", "ETCD_"];
 
 /// The variables of other commands.
-const OF_CLIENTS: [&str; 4] =
-    ["KONTIKI_ENDPOINTS", "KONTIKI_CACERT", "KONTIKI_CERT", "KONTIKI_KEY"];
+const OF_CLIENTS: [&str; 6] = [
+    "KONTIKI_ENDPOINTS",
+    "KONTIKI_CACERT",
+    "KONTIKI_CERT",
+    "KONTIKI_KEY",
+    "KONTIKI_USER",
+    "KONTIKI_PASSWORD",
+];
 
 /// The flags that a supervisor sets, which a configuration file does not replace.
 const OF_SUPERVISOR: [&str; 4] = ["adopt-etcd", "config-file", "health-socket", "stop-with-stdin"];
@@ -492,6 +498,8 @@ mod tests {
             ("ETCD_NO_SUCH_THING", "1"),
             ("ETCDCTL_API", "3"),
             ("KONTIKI_ENDPOINTS", "127.0.0.1:2379"),
+            ("KONTIKI_USER", "root"),
+            ("KONTIKI_PASSWORD", "secret"),
         ];
         let (arguments, warnings) = gather(Program::Kontiki, "--cert-file=", &variables);
         assert_eq!(

@@ -75,7 +75,7 @@ impl Side {
 
     /// The user that the operator has given for this side.
     pub(crate) fn user(&self) -> Option<&str> {
-        self.client.user_name()
+        self.client.login.user_name()
     }
 
     /// Whether the operator has given a client certificate for this side.
@@ -85,7 +85,7 @@ impl Side {
 
     /// The password of that user.
     pub(crate) fn password(&self) -> Option<&str> {
-        self.client.known_password()
+        self.client.login.known_password()
     }
 
     /// Sends all later requests as another user. Changes nothing if the login fails.
