@@ -41,8 +41,11 @@ mod import;
 mod load;
 mod lock_signals;
 mod maintenance;
+mod members;
 mod messages;
 mod operation;
+#[cfg(target_os = "linux")]
+mod passwords;
 mod peer_port;
 #[cfg(target_os = "linux")]
 mod pod;
