@@ -427,7 +427,7 @@ pub(super) async fn role(
 }
 
 fn listed(names: &[String], between: &str) -> String {
-    names.iter().map(|name| visible(name)).collect::<Vec<_>>().join(between)
+    names.iter().map(visible).collect::<Vec<_>>().join(between)
 }
 
 /// Adds a list of names, as a named field in `json` and `fields`.

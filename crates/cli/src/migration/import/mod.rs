@@ -193,7 +193,7 @@ fn remaining_auth_steps(users: &Users, destination: &ClientArgs) -> String {
             "\n\
              Passwords are not copied. Run `kontiki user passwd NAME {at}` for each of these \
              users: {}",
-            users.without_password.iter().map(|name| visible(name)).collect::<Vec<_>>().join(", ")
+            users.without_password.iter().map(visible).collect::<Vec<_>>().join(", ")
         );
     }
     if users.is_without_root {
