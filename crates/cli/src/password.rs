@@ -2,7 +2,7 @@
 
 use std::{
     fs::File,
-    io::{self, IsTerminal as _},
+    io::{self, BufReader, IsTerminal as _},
     os::fd::AsFd as _,
 };
 
@@ -30,7 +30,10 @@ pub(crate) fn read_new(user: &str) -> Result<String, Failure> {
 
 /// Reads the next line of stdin like a password file. Returns `None` at the end of the input.
 pub(crate) fn read_line() -> Result<Option<String>, Failure> {
-    text_file::read_line(io::stdin().lock())
+    // The buffer of `Stdin` would take the following input from the child of `lock`.
+    let stdin = io::stdin().as_fd().try_clone_to_owned().map_err(|error| error.to_string());
+    stdin
+        .and_then(|stdin| text_file::read_line(BufReader::with_capacity(1, File::from(stdin))))
         .map_err(|cause| Failure::input(format!("cannot read the password from stdin: {cause}")))
 }
 

@@ -96,6 +96,8 @@ fn a_password_from_stdin_or_the_variables_is_used_under_a_terminal() {
             format!(r#"echo {PASSWORD} | "$K" get k --user root"#),
             r#""$K" get k --user root <notepad"#.to_owned(),
             format!(r#"KONTIKI_USER=root KONTIKI_PASSWORD={PASSWORD} "$K" get k"#),
+            // The child gets the rest of the input.
+            format!(r#"printf '%s\n' {PASSWORD} found | "$K" --user root lock l cat"#),
             // Without a watcher, the command ends with its input.
             format!(r#"echo {PASSWORD} | "$K" watch -i --user root && echo found"#),
         ] {
