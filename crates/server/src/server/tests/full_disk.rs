@@ -158,6 +158,20 @@ async fn a_snapshot_is_not_written_into_the_reserve() {
     assert_eq!(members[0].disk.rejections(), 0);
 }
 
+#[tokio::test]
+async fn a_snapshot_needs_no_space_for_a_copy_of_the_store() {
+    let (members, servers) = cluster(&[SMALL]).await;
+    let service = &servers[0].service;
+    for number in 0..56 {
+        commit(service, &large_value(number)).await;
+    }
+    service.store.flush().unwrap();
+    let bytes = service.store.size_bytes();
+    until("a sample", async || service.reserve.claim(&service.store, bytes).is_err()).await;
+    servers[0].raft.snapshot_now().await.unwrap();
+    assert_eq!(members[0].disk.rejections(), 0);
+}
+
 /// etcd's alert fires at 95% of the quota.
 #[tokio::test]
 async fn the_reported_quota_is_the_size_at_which_writes_stop() {

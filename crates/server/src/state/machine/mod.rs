@@ -137,7 +137,12 @@ impl fmt::Debug for KvMachine {
 
 /// A point-in-time snapshot of the store. Raft stores the membership separately.
 #[derive(Debug)]
-pub(crate) struct KvSnapshot(StoreSnapshot, Arc<Signals>, Claim);
+pub(crate) struct KvSnapshot {
+    snapshot: StoreSnapshot,
+    signals: Arc<Signals>,
+    /// The space for its file, or why that does not fit. `None` for a view, which has no file.
+    claim: Option<io::Result<Claim>>,
+}
 
 /// A writer that consumes a claim on disk space.
 struct ClaimedWriter<'a>(&'a mut dyn io::Write, Claim);
@@ -154,8 +159,12 @@ impl io::Write for ClaimedWriter<'_> {
 
 impl SnapshotWriter for KvSnapshot {
     fn write_to(self, to: &mut dyn io::Write) -> io::Result<()> {
-        let Self(snapshot, signals, claim) = self;
-        snapshot.write_to(&mut ClaimedWriter(to, claim)).inspect_err(|error| {
+        let Self { snapshot, signals, claim } = self;
+        let written = match claim {
+            Some(claim) => snapshot.write_to(&mut ClaimedWriter(to, claim?)),
+            None => snapshot.write_to(to),
+        };
+        written.inspect_err(|error| {
             if let Some(fatal) = repair::damage_in(error) {
                 signals.store_fault.send_replace(Some(fatal));
             }
@@ -163,7 +172,10 @@ impl SnapshotWriter for KvSnapshot {
     }
 
     fn persistent_view(&mut self) -> Option<Arc<dyn SnapshotView>> {
-        self.0.make_durable().then(|| Arc::new(StoreView(self.0.clone())) as _)
+        self.snapshot.make_durable().then(|| {
+            self.claim = None;
+            Arc::new(StoreView(self.snapshot.clone())) as _
+        })
     }
 }
 
@@ -193,8 +205,12 @@ impl StateMachine for KvMachine {
         }
         let snapshot = self.store.snapshot().map_err(io::Error::other)?;
         let bytes = self.store.size_bytes() + self.store.unflushed_bytes() as u64;
-        let claim = self.reserve.claim(&self.store, bytes)?;
-        Ok(KvSnapshot(snapshot, Arc::clone(&self.signals), claim))
+        let claim = match self.reserve.claim(&self.store, bytes) {
+            // A view keeps compacted files, whose space a nearly full disk needs.
+            Err(error) if self.reserve.claim(&self.store, bytes / 4).is_err() => return Err(error),
+            claim => claim,
+        };
+        Ok(KvSnapshot { snapshot, signals: Arc::clone(&self.signals), claim: Some(claim) })
     }
 
     fn restore(&mut self, at: EntryId, from: &mut dyn io::Read) -> io::Result<()> {
