@@ -121,6 +121,46 @@ test('a key disappears from the page after its permission is revoked', async () 
   await page.waitForFunction(() => ![...document.querySelectorAll('.row')].some((row) => row.textContent === 'lent'));
 });
 
+test('a key appears after its permission is granted', async () => {
+  const perm = { key: btoa('given') };
+  await put('given', 'taken');
+  const page = await world.open(`${world.member(1)}#/keys`);
+  await logIn(page, APP);
+  await sees(page, '.row', /^public\/$/);
+  await call('auth/role/grant', { name: 'app', perm });
+  await click(page, 'Refresh');
+  await sees(page, '.row', /^given$/);
+  await call('auth/role/revoke', { role: 'app', ...perm });
+});
+
+test('the address of a removed member gets no more requests', async () => {
+  const page = await world.open(world.member(1));
+  const remaining = await page.evaluate(async () => {
+    const [{ Cluster }, { Session }] = await Promise.all(['cluster', 'session'].map((name) => import(`/page/${name}.js`)));
+    const cluster = new Cluster(new Session(), location.href, false);
+    const [kept, removed] = ['http://kept/', 'http://removed/'].map((base) => cluster.add(base));
+    return ['follower', 'leader'].map((role) => {
+      cluster.take(kept, { node: 1, term: 1, role, leader: 1, members: [{ node: 1, urls: [kept.base] }] });
+      return [cluster.sources.size, removed.ended.signal.aborted];
+    });
+  });
+  assert.deepEqual(remaining, [[2, false], [1, true]]);
+});
+
+test('the history of the tab does not name the keys of the previous user', async () => {
+  const page = await world.open(`${world.member(1)}#/keys?key=vault`);
+  await logIn(page, ROOT);
+  await sees(page, 'pre.content', /^value of vault/);
+  await click(page, 'Changes');
+  await click(page, 'Log out');
+  await logIn(page, APP);
+  const address = await page.evaluate(() => new Promise((resolve) => {
+    window.addEventListener('hashchange', () => resolve(location.hash));
+    history.back();
+  }));
+  assert.equal(address, '#/keys');
+});
+
 test('a denied watch reports the cause without the gRPC prefix', async () => {
   const page = await world.open(world.member(1));
   await logIn(page, APP);

@@ -314,6 +314,7 @@ export class Cluster extends EventTarget {
     const newest = this.newest();
     if (newest) {
       this.members = newest.members;
+      if (newest.role === 'leader') this.forgetFormerMembers();
       for (const member of newest.members) this.find(member);
     }
     const hasLeader = this.lines().some(({ leader }) => leader !== null);
@@ -334,6 +335,16 @@ export class Cluster extends EventTarget {
       if (!best || rank(best) < rank(line)) best = line;
     }
     return best;
+  }
+
+  /** Another program may take over the address of a removed member, and must not get the token. */
+  forgetFormerMembers() {
+    const listed = this.members.flatMap(({ urls }) => urls ?? []).map((url) => new URL('/', url).href);
+    for (const [base, { line, ended }] of this.sources) {
+      if (base === this.home || listed.includes(base) || this.members.some(({ node }) => node === line?.node)) continue;
+      ended.abort();
+      this.sources.delete(base);
+    }
   }
 
   /** Listens to a member that is not listened to yet. @param {Listed} member */

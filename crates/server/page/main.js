@@ -26,6 +26,10 @@ const runbook = new Runbook(home);
 /** The login form, while it replaces the views. @type {HTMLElement | null} */
 let login = null;
 let isPlanned = false;
+/** Marks the entries of the browser's history that the current session has shown. */
+let visit = Math.random();
+/** The marks of earlier users. Their addresses may name their keys. @type {Set<unknown>} */
+const endedVisits = new Set();
 let workspace = open(new Session(), []);
 
 /** @param {Session} session @param {Iterable<string>} known */
@@ -41,8 +45,8 @@ function open(session, known) {
 function begin(session, loginReason) {
   const previous = workspace;
   previous.session.end();
-  // The address may name one of the previous user's keys.
-  if (previous.session.user) history.replaceState(null, '', location.href.replace(/(#[^?]*)\?.*/, '$1'));
+  if (previous.session.user) endedVisits.add(visit);
+  visit = Math.random();
   workspace = open(session, previous.cluster.sources.keys());
   login = loginReason ? loginForm(workspace.gateway, loginReason, begin) : null;
   show();
@@ -55,6 +59,7 @@ function requireLogin() {
 
 /** Shows the view that the address names. */
 function show() {
+  history.replaceState(visit, '', endedVisits.has(history.state) ? location.href.replace(/(#[^?]*)\?.*/, '$1') : null);
   const [route = '', query = ''] = location.hash.replace(/^#\/?/, '').split('?');
   const [first = '', ...rest] = route.split('/');
   const path = links.has(first) ? first : '';

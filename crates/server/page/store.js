@@ -52,6 +52,8 @@ export class Store {
    */
   async keys(prefix, from) {
     const wanted = { start: from || '\0', end: endOf(prefix) };
+    // The user may have been granted more.
+    if (this.readable) this.readable = await this.#permissions();
     try {
       return await this.#list(wanted);
     } catch (error) {
