@@ -163,7 +163,11 @@ pub(super) fn voter_problems(registry: &MemberRegistry, health: &Health) -> Opti
     let found: Vec<_> =
         voters.filter_map(|member| Some((member.id, *member.problems.first()?))).collect();
     let is_explained = found.iter().any(|(_, cause)| {
-        !matches!(cause, Problem::Unreachable | Problem::LogBehind | Problem::StateBehind)
+        // A member that has just stopped first shows as a missing link.
+        !matches!(
+            cause,
+            Problem::Unreachable | Problem::NoLink(_) | Problem::LogBehind | Problem::StateBehind
+        )
     });
     let describe = |&(id, cause): &(NodeId, Problem)| {
         format!("{} {}", registry.name_of(id), problem(registry, id, cause).description)
