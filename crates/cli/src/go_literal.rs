@@ -83,7 +83,7 @@ fn push_escaped(text: &str, bytes: &mut Vec<u8>) -> Option<usize> {
 fn invalid_escape(kind: char) -> String {
     let advice = match kind {
         'x' => "expected two hexadecimal digits",
-        'u' => r"expected four hexadecimal digits, and \UXXXXXXXX instead of a surrogate pair",
+        'u' => r"expected four hexadecimal digits, and \UNNNNNNNN instead of a surrogate pair",
         'U' => "expected a code point in eight hexadecimal digits",
         '0'..='7' => "expected three octal digits, up to 377",
         _ => r"write a backslash as \\",

@@ -73,6 +73,7 @@ const CLI_LAYERS: &[&str] = &[
     "arguments",
     "archive_source",
     "client",
+    "password",
     "output",
     "progress",
     "key_range",
