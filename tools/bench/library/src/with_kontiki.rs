@@ -10,7 +10,13 @@ use std::{
     },
 };
 
-use kontiki::*;
+use kontiki::{
+    clock::BoxFuture,
+    protocol::{Envelope, Message, Payload, Session},
+    storage::{MemoryDisk, SnapshotTransfer},
+    transport::{Inbox, Links, Local, Transport},
+    *,
+};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use crate::{
