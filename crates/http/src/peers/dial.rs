@@ -82,12 +82,44 @@ fn failed(error: &hyper::Error) -> io::Error {
 }
 
 fn not_upgraded(status: StatusCode) -> io::Error {
+    let proxy = format!(
+        "a proxy must allow the upgrade type `{PEER_PROTOCOL}` (Envoy: `upgrade_configs`), and one \
+         that passes only WebSockets does not work"
+    );
+    let authentication = "serve `Peers::router` outside the port's own authentication";
     let advice = match status.as_u16() {
-        400 => "the peer may not use `Peers` on this port",
-        401 | 403 => "serve `Peers::router` outside the port's own authentication",
+        400 => &format!("{proxy}; without a proxy, the peer may not use `Peers` on this port"),
+        401 => authentication,
+        // Envoy rejects an unknown upgrade type with this status.
+        403 => &format!("{proxy}; without a proxy, {authentication}"),
         404 => "the peer must serve `Peers::router` at the root of this port",
-        426 => "a proxy must pass upgrades on",
+        // A proxy has removed the upgrade from the request.
+        426 => &proxy,
         _ => "its node is probably not running",
     };
     io::Error::other(format!("the peer's HTTP port responded with {status}; {advice}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::Router;
+
+    use super::*;
+    use crate::server::{self, Service};
+
+    #[tokio::test]
+    async fn a_rejected_upgrade_names_its_type_if_a_proxy_can_be_the_cause() {
+        for (status, is_proxy) in
+            [(400, true), (401, false), (403, true), (426, true), (503, false)]
+        {
+            let status = StatusCode::from_u16(status).unwrap();
+            let address = format!("127.0.0.1:{}", kontiki_test_support::free_ports(1)[0]);
+            let service = Service::new(Router::new().fallback(async move || status), None);
+            let listener = server::bind(&address).await.unwrap();
+            tokio::spawn(server::accept(listener, service, std::future::pending()));
+            let error = Dialer::new(None).dial(address).await.unwrap_err().to_string();
+            assert!(error.contains(status.as_str()), "{error}");
+            assert_eq!(error.contains("upgrade type `kontiki-peer`"), is_proxy, "{error}");
+        }
+    }
 }

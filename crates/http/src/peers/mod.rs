@@ -53,9 +53,9 @@ use crate::{
 ///
 /// If you run your own server, merge [`router`](Self::router) into it instead.
 ///
-/// A proxy in front of a member must pass upgrades on, as for WebSockets, and must lead to that member
-/// only. Failover then takes an election timeout, because a proxy's error does not prove that the
-/// leader has exited.
+/// A proxy in front of a member must allow the upgrade type `kontiki-peer`, and must lead to that member
+/// only. A load balancer that passes only WebSockets does not work. Behind a proxy, failover takes an
+/// election timeout, because its error does not prove that the leader has exited.
 #[doc(alias("multiplex", "one_port"))]
 #[derive(Clone, Debug)]
 pub struct Peers {
@@ -182,12 +182,15 @@ impl Peers {
 }
 
 async fn upgrade(State(streams): State<Streams>, mut request: Request) -> Reply {
+    let headers = [(header::CONNECTION, "upgrade"), (header::UPGRADE, PEER_PROTOCOL)];
     let protocol = request.headers().get(header::UPGRADE);
     let is_peer =
         protocol.is_some_and(|name| name.as_bytes().eq_ignore_ascii_case(PEER_PROTOCOL.as_bytes()));
     let Some(upgraded) = request.extensions_mut().remove::<OnUpgrade>().filter(|_| is_peer) else {
         let reason = format!("this route is for members, and needs an upgrade to {PEER_PROTOCOL}");
-        return Err(Refusal::rejected(StatusCode::UPGRADE_REQUIRED, reason));
+        return Ok(
+            (headers, Refusal::rejected(StatusCode::UPGRADE_REQUIRED, reason)).into_response()
+        );
     };
     if streams.listen_address().is_none() {
         return Err(Refusal::unavailable(AcceptError::NotListening));
@@ -201,6 +204,5 @@ async fn upgrade(State(streams): State<Streams>, mut request: Request) -> Reply 
             tracing::debug!(%error, "closing an upgraded peer connection");
         }
     });
-    let headers = [(header::CONNECTION, "upgrade"), (header::UPGRADE, PEER_PROTOCOL)];
     Ok((StatusCode::SWITCHING_PROTOCOLS, headers).into_response())
 }

@@ -106,6 +106,19 @@ fn the_route_needs_credentials_that_exclude_clients() {
 }
 
 #[tokio::test]
+async fn a_request_without_the_upgrade_is_told_its_type() {
+    let address = addresses(1).remove(0);
+    let _port = peers().listen(local(&address)).await.unwrap();
+    for headers in ["Connection: close", "Connection: upgrade, close\r\nUpgrade: websocket"] {
+        let request = format!("GET /kontiki/peer HTTP/1.1\r\n{headers}\r\n\r\n");
+        let mut stream = send(&address, &request).await;
+        assert_eq!(status(&mut stream).await, 426);
+        let response = String::from_utf8(rest(&mut stream).await).unwrap();
+        assert!(response.contains("\r\nupgrade: kontiki-peer\r\n"), "{response}");
+    }
+}
+
+#[tokio::test]
 async fn an_upgrade_without_the_secret_is_closed() {
     let dir = tempfile::tempdir().unwrap();
     let (addresses, peers) = (addresses(2), peers());
@@ -114,7 +127,6 @@ async fn an_upgrade_without_the_secret_is_closed() {
     assert_eq!(status_of(UPGRADE).await, 503);
     assert_eq!(status_of("GET /livez HTTP/1.1\r\n\r\n").await, 503);
     let _node = founder(dir.path(), 1, &addresses, &peers).start().await.unwrap();
-    assert_eq!(status_of("GET /kontiki/peer HTTP/1.1\r\n\r\n").await, 426);
 
     // A plaintext node on the same kind of connection.
     let streams = kontiki::transport::Streams::new(|address: String| async move {
