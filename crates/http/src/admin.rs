@@ -21,7 +21,7 @@ use crate::{
     Access, backup,
     limits::{BodyReader, Budget},
     metrics,
-    wire::{self, ADMIN_PATH, Failure, Refusal, Reply},
+    wire::{self, ADMIN_PATH, Failure, LIVENESS_PATH, Refusal, Reply},
 };
 
 const BODY_BYTES_MAX: usize = 64 << 10;
@@ -91,7 +91,7 @@ fn routes<S: StateMachine>(raft: Raft<S>, access: Access, render: Option<RenderF
         .route("/metrics", get(Api::<S>::metrics));
     access
         .protect(routes)
-        .route("/livez", get(Api::<S>::livez))
+        .route(LIVENESS_PATH, get(Api::<S>::livez))
         .route("/readyz", get(Api::<S>::readyz))
         .with_state(Arc::new(api))
 }

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 pub(crate) const CALL_PATH: &str = "/kontiki/call";
 pub(crate) const ADMIN_PATH: &str = "/kontiki/admin";
+pub(crate) const LIVENESS_PATH: &str = "/livez";
 pub(crate) const PEER_PATH: &str = "/kontiki/peer";
 /// The protocol to which a peer upgrades its connection.
 pub(crate) const PEER_PROTOCOL: &str = "kontiki-peer";

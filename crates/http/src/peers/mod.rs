@@ -139,7 +139,8 @@ impl Peers {
     }
 
     /// Starts serving peers on `address`. Call this before the node starts, because a new node waits for
-    /// its seeds. Other requests get the status 503 until you call [`SharedPort::serve`].
+    /// its seeds. Until you call [`SharedPort::serve`], `/livez` gets the status 200, and other requests
+    /// get 503.
     ///
     /// # Errors
     ///

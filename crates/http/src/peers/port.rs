@@ -7,20 +7,20 @@ use std::{
     time::Duration,
 };
 
-use axum::{Router, extract::Request, response::IntoResponse as _};
+use axum::{Router, extract::Request, response::IntoResponse as _, routing::any};
 use tokio::{sync::oneshot, task::JoinSet};
 use tower_service::Service as _;
 
 use crate::{
     server::{self, Listener, Service},
-    wire::Refusal,
+    wire::{LIVENESS_PATH, Refusal},
 };
 
 /// An HTTP port that peers and clients share. Created by [`Peers::listen`](crate::Peers::listen).
 /// Dropping it closes the port and the connections of clients. Those of peers belong to the node.
 ///
 /// It has the limits of [`serve`](crate::serve), which do not apply to peers. While clients use all of
-/// its connections, further clients get the status 503 instead of waiting.
+/// its connections, further clients get the status 503 instead of waiting, except at `/livez`.
 #[must_use = "dropping it closes the port"]
 pub struct SharedPort {
     clients: Arc<OnceLock<Router>>,
@@ -33,14 +33,19 @@ impl SharedPort {
     pub(super) fn start(listener: Listener, peers: Service) -> Self {
         let clients = Arc::new(OnceLock::<Router>::new());
         let routes = Arc::clone(&clients);
-        let router = peers.router.clone().fallback(move |request: Request| async move {
+        let forward = move |request: Request| async move {
             match routes.get() {
                 Some(routes) => routes.clone().call(request).await.into_response(),
+                // A restart would not help a node that waits for its seeds.
+                None if request.uri().path() == LIVENESS_PATH => "ok\n".into_response(),
                 None => Refusal::unavailable("the node is starting; retry later").into_response(),
             }
-        });
+        };
+        let router = peers.router.clone().fallback(forward.clone());
+        // Nor would it help a node that has too many clients.
         let overflow = peers
             .router
+            .route(LIVENESS_PATH, any(forward))
             .fallback(|| async { Refusal::unavailable("too many connections; retry later") });
         let service = Service { router, overflow: Some(overflow), ..peers };
         let (stop, stopped) = oneshot::channel();
@@ -114,13 +119,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn peers_neither_use_nor_need_the_connections_of_clients() {
+    async fn peers_and_liveness_probes_do_not_need_the_connections_of_clients() {
         let address = format!("127.0.0.1:{}", kontiki_test_support::free_ports(1)[0]);
         let peers =
             Peers::with_secret(Secret::new("0123456789abcdef0123456789abcdef").unwrap()).unwrap();
         let service = Service { limit: 2, ..Service::new(peers.router(), None) };
         let port = SharedPort::start(server::bind(&address).await.unwrap(), service);
-        port.clients.set(Router::new().route("/", get(async || ()))).unwrap();
+        port.clients
+            .set(Router::new().route("/", get(async || ())).route("/livez", get(async || ())))
+            .unwrap();
         let dir = tempfile::tempdir().unwrap();
         let node = Raft::builder(1, Typed::new(Idle)).data_dir(dir.path());
         let node = node.bootstrap([(1, &address)]);
@@ -129,10 +136,10 @@ mod tests {
         let peer = "/kontiki/peer HTTP/1.1\r\nConnection: upgrade\r\nUpgrade: kontiki-peer";
         let client = "/ HTTP/1.1";
         let mut open = Vec::new();
-        for head in [peer, peer, peer, client, client, client, peer] {
+        for head in [peer, peer, peer, client, client, client, peer, "/livez HTTP/1.1"] {
             open.push(request(&address, head).await);
         }
         let statuses: Vec<_> = open.iter().map(|(_, status)| status).collect();
-        assert_eq!(statuses, ["101", "101", "101", "200", "200", "503", "101"]);
+        assert_eq!(statuses, ["101", "101", "101", "200", "200", "503", "101", "200"]);
     }
 }

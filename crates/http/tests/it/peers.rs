@@ -106,6 +106,24 @@ fn the_route_needs_credentials_that_exclude_clients() {
 }
 
 #[tokio::test]
+async fn a_port_is_live_but_not_ready_until_it_serves_its_router() {
+    let address = addresses(1).remove(0);
+    let port = peers().listen(local(&address)).await.unwrap();
+    let get = async |path| {
+        status(&mut send(&address, &format!("GET {path} HTTP/1.1\r\n\r\n")).await).await
+    };
+    assert_eq!(get("/livez").await, 200);
+    assert_eq!(get("/readyz").await, 503);
+
+    let stopped = Router::new().fallback(async || StatusCode::SERVICE_UNAVAILABLE);
+    tokio::select! {
+        biased; // the port has its router before the request is sent
+        () = port.serve(stopped) => unreachable!("it has no shutdown signal"),
+        status = get("/livez") => assert_eq!(status, 503),
+    }
+}
+
+#[tokio::test]
 async fn a_request_without_the_upgrade_is_told_its_type() {
     let address = addresses(1).remove(0);
     let _port = peers().listen(local(&address)).await.unwrap();
@@ -125,7 +143,6 @@ async fn an_upgrade_without_the_secret_is_closed() {
     let _port = peers.listen(local(&addresses[0])).await.unwrap();
     let status_of = async |request| status(&mut send(&addresses[0], request).await).await;
     assert_eq!(status_of(UPGRADE).await, 503);
-    assert_eq!(status_of("GET /livez HTTP/1.1\r\n\r\n").await, 503);
     let _node = founder(dir.path(), 1, &addresses, &peers).start().await.unwrap();
 
     // A plaintext node on the same kind of connection.
