@@ -140,7 +140,7 @@ pub use api::{
 };
 pub use error::{
     Fault, LogFailure, ProposeError, ReadError, Retry, SessionError, SnapshotError, StartError,
-    TransferError, fence::Fence, with_causes,
+    TransferError, fence::Fence, leave::LeaveError, with_causes,
 };
 pub use kontiki_disk::{Disk, RealDisk};
 pub use kontiki_log::{

@@ -38,6 +38,7 @@ pub fn default_options(settings: NodeSettings, config: Config) -> OpenOptions {
         reporting: Reporting::Periodic,
         apply_before: None,
         traces_replay: false,
+        learner_timeout: None,
     }
 }
 

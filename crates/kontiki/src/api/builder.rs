@@ -49,6 +49,8 @@ pub struct Builder<S: StateMachine> {
     pub(crate) is_database: bool,
     pub(crate) join: Option<Vec<String>>,
     pub(crate) seeds: Option<Vec<String>>,
+    pub(crate) voters: Option<usize>,
+    pub(crate) learner_timeout: Duration,
     pub(crate) scope: Scope,
     pub(crate) advertise: Option<String>,
     pub(crate) context: Option<Bytes>,
@@ -101,6 +103,8 @@ impl<S: StateMachine> Raft<S> {
             is_database: false,
             join: None,
             seeds: None,
+            voters: None,
+            learner_timeout: Duration::from_mins(1),
             scope: Scope::default(),
             advertise: None,
             context: None,
@@ -205,7 +209,7 @@ impl<S: StateMachine> Builder<S> {
     /// | --- | --- | --- |
     /// | In use | | Restarts |
     /// | Empty | That all of them are empty | Bootstraps a cluster of the seeds |
-    /// | Empty | A cluster without this address | Joins it, and becomes a voter once it has caught up |
+    /// | Empty | A cluster without this address | Joins it as a learner, and votes if it lacks [`voters`](Self::voters) |
     /// | Empty | A cluster with this address | Replaces that member, under a new ID |
     ///
     /// Otherwise, [`start`](Self::start) waits without a time limit and logs the reason. No second
@@ -237,6 +241,32 @@ impl<S: StateMachine> Builder<S> {
     #[doc(alias("discovery", "retry_join", "bootstrap_expect"))]
     pub fn seeds<A: Into<String>>(mut self, seeds: impl IntoIterator<Item = A>) -> Self {
         self.seeds = Some(seeds.into_iter().map(Into::into).collect());
+        self
+    }
+
+    /// Sets how many data nodes of a cluster with [`seeds`](Self::seeds) vote. Give every node the same
+    /// number. The default and the minimum is the number of seeds, but at least three. The maximum is seven.
+    ///
+    /// Further nodes are learners. They serve reads and forward writes, and stopping them never costs
+    /// the quorum. While the cluster has fewer voters, a learner that has caught up is promoted, and seeds
+    /// are preferred. A voter that is down still counts until it is removed.
+    ///
+    /// A witness does not count, and always votes. [`Raft::change_membership`] can exceed the number, and
+    /// a node that it has demoted stays a learner. Lowering the number demotes no member.
+    #[doc(alias("voter_target", "non_voter", "standby", "read_replica"))]
+    pub fn voters(mut self, count: usize) -> Self {
+        self.voters = Some(count);
+        self
+    }
+
+    /// Sets how long this node, as the leader, waits for a learner that does not respond. The default is
+    /// one minute, and each new leader counts from its election.
+    ///
+    /// The cluster then keeps no log for that learner, and a typed application or a database moves to a
+    /// new version without it. The learner stays a member, and catches up when it returns. If its program
+    /// is too old by then, it stops with an error that asks for an upgrade.
+    pub fn learner_timeout(mut self, timeout: Duration) -> Self {
+        self.learner_timeout = timeout;
         self
     }
 

@@ -168,8 +168,13 @@ impl FeatureLevels {
         if !members.into_iter().eq(self.members.iter().copied()) {
             return None; // this node has not applied that membership yet
         }
-        let levels: Option<Vec<u64>> =
-            self.members.iter().map(|&id| self.reported_level(id)).collect();
+        self.due_without(&[])
+    }
+
+    /// Like [`due`](Self::due) for the current members, but does not wait for those in `skipped`.
+    pub(crate) fn due_without(&self, skipped: &[NodeId]) -> Option<u64> {
+        let awaited = self.members.iter().filter(|id| !skipped.contains(id));
+        let levels: Option<Vec<u64>> = awaited.map(|&id| self.reported_level(id)).collect();
         let lowest = levels?.into_iter().min()?.min(self.known);
         (self.level < lowest).then_some(lowest)
     }

@@ -155,6 +155,8 @@ impl From<DatabaseError> for io::Error {
             DatabaseError::Full(source) | DatabaseError::Io(source) => source.kind(),
             // A snapshot that fails with `InvalidData` counts as a state that cannot be encoded.
             DatabaseError::Outvoted => io::ErrorKind::Other,
+            // The node is too old, and the entry is not at fault.
+            DatabaseError::Version { .. } | DatabaseError::Rules(_) => io::ErrorKind::Unsupported,
             _ => io::ErrorKind::InvalidData,
         };
         if matches!(error, DatabaseError::CorruptFile(_) | DatabaseError::NeedsCopy) {

@@ -502,7 +502,8 @@ impl<A: Transactional<D>, D: Database> StateMachine for Persistent<A, D> {
         builder.extension = Some(Arc::new(client));
         builder.is_database = true;
         builder.on_start = |raft| {
-            tokio::spawn(task::run(raft.downgrade(), raft.shared(), raft.identity()));
+            let silent = raft.parts.silent_learners.clone();
+            tokio::spawn(task::run(raft.downgrade(), raft.shared(), raft.identity(), silent));
         };
         builder.sessions()
     }

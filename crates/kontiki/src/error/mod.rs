@@ -6,6 +6,7 @@
 pub(crate) mod backup;
 pub(crate) mod discover;
 pub(crate) mod fence;
+pub(crate) mod leave;
 
 use std::{error::Error, io, path::PathBuf, sync::Arc};
 

@@ -18,11 +18,12 @@ use crate::{
     clock::Clock,
     machine::applied_hash::AppliedHash,
     node_logic::{
-        ApplyJob, LogJob, StoredRead, discard_diverged, lifecycle::history::Summary,
+        ApplyJob, LogJob, StoredRead, discard_diverged,
+        lifecycle::{history::Summary, standby::Standby},
         remove_fallback, remove_snapshots_upto,
     },
     runtime::{
-        driver::{Driver, Resources, TURN_MAX, WorkerEvent},
+        driver::{Driver, Resources, TURN_MAX, Waiter, WorkerEvent},
         event_loop::{self, Next, Runnable},
         handle_parts::Phase,
         scheduler::Scheduler,
@@ -71,6 +72,8 @@ pub(crate) struct Standalone<S: StateMachine> {
     resources: Dedicated<S>,
     known_stores: Arc<KnownStores>,
     guard: Arc<Guard>,
+    /// `None` unless this is a data node with seeds.
+    standby: Option<Standby>,
     is_lineage_pending: bool,
     /// The committed membership that `known_stores` reflects.
     known_stores_at: Option<EntryId>,
@@ -98,6 +101,7 @@ impl<S: StateMachine> Standalone<S> {
         sources: Sources<S>,
         known_stores: Arc<KnownStores>,
         guard: Arc<Guard>,
+        standby: Option<Standby>,
     ) -> Self {
         Self {
             driver,
@@ -105,6 +109,7 @@ impl<S: StateMachine> Standalone<S> {
             resources,
             known_stores,
             guard,
+            standby,
             is_lineage_pending: true,
             known_stores_at: None,
             stores_write: None,
@@ -135,8 +140,12 @@ impl<S: StateMachine> Standalone<S> {
         let measured = driver.measure(now, control.len(), append.len());
         if std::mem::take(&mut resources.has_new_members) || measured.is_some() {
             self.guard.publish(Summary::of(driver.node.core()));
+            if let Some(standby) = &mut self.standby {
+                self.guard.update(|record| standby.observe(driver.node.core(), record));
+            }
         }
         if let Some(status) = measured {
+            self.maybe_request_promotion(now);
             self.measure_peers(&status);
             self.update_known_peers(&status);
         }
@@ -144,6 +153,15 @@ impl<S: StateMachine> Standalone<S> {
         match self.driver.next(waker) {
             Next::Wait(_) if self.poll_sources(waker) => Next::Again,
             next => next,
+        }
+    }
+
+    /// Ignores the outcome. If the vacancy remains, a later call tries again.
+    fn maybe_request_promotion(&mut self, now: Timestamp) {
+        let node = &mut self.driver.node;
+        let Some(standby) = self.standby.as_mut().filter(|_| !node.is_stopping()) else { return };
+        if let Some(change) = self.guard.update(|record| standby.poll(now, node.core(), record)) {
+            node.change_membership(now, Waiter::Detached, change, now + node.request_timeout());
         }
     }
 

@@ -14,12 +14,13 @@ use crate::{
         lineage::hash,
         reservation::Reservation,
         seeds::{Search, Settings},
+        standby::{VOTERS_MAX, voter_targets},
     },
     transport::tcp::{ADDRESS_BYTES_MAX, ConfiguredTcp},
 };
 
 /// The seeds become the initial voters.
-const SEEDS_MAX: usize = 7;
+const SEEDS_MAX: usize = VOTERS_MAX;
 
 impl<S: StateMachine> Builder<S> {
     /// Validates the settings of a node with seeds.
@@ -70,6 +71,26 @@ impl<S: StateMachine> Builder<S> {
             limits: hash(format!("{session_count_max} {answer_bytes_max}{restore}").into_bytes()),
             is_witness: self.is_witness,
         }))
+    }
+
+    /// Validates the number of voters. Returns it with the seeds if this node may ask for a vote.
+    pub(super) fn voter_target(
+        &self,
+        settings: Option<&Settings>,
+    ) -> Result<Option<(usize, Vec<String>)>, StartError> {
+        let Some(Settings { seeds, .. }) = settings else {
+            return self.voters.map_or(Ok(None), |_| Err(setting("`voters` requires `seeds`")));
+        };
+        let valid = voter_targets(seeds.len());
+        let target = self.voters.unwrap_or(*valid.start());
+        if !valid.contains(&target) {
+            return Err(setting(format!(
+                "`voters` must be between {} and {VOTERS_MAX}: at least three, and at least the number \
+                 of seeds",
+                valid.start(),
+            )));
+        }
+        Ok((!self.is_witness).then(|| (target, seeds.clone())))
     }
 
     /// Uses the stored identity, or waits until the seeds yield one. Also returns the listen address.

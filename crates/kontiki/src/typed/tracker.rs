@@ -61,7 +61,7 @@ impl VersionTracker {
     /// `queried_in` once that entry is applied.
     #[must_use]
     pub fn negotiate(&self, me: NodeId, queried_in: Option<u64>) -> Option<(Bytes, u64)> {
-        self.negotiation.borrow().next(me, Process::new(queried_in, false))
+        self.negotiation.borrow().next(me, Process::new(queried_in, false), &[])
     }
 
     /// Records the initial state before the first entry changes it. A node that has restored a
@@ -116,7 +116,8 @@ pub(crate) fn configure<S: TypedMachine>(mut builder: Builder<S>) -> Builder<S> 
     builder.on_start = |raft| {
         let negotiation = raft.client().negotiation.clone();
         let is_new = raft.watch().borrow().term == Term(0);
-        tokio::spawn(negotiate(raft.downgrade(), raft.identity().id, is_new, negotiation));
+        let silent = raft.parts.silent_learners.clone();
+        tokio::spawn(negotiate(raft.downgrade(), raft.identity().id, is_new, negotiation, silent));
     };
     let mut codec = SessionCodec::new();
     codec.to_cached = TypedResponse::to_cached;

@@ -1,8 +1,8 @@
 //! Negotiates the cluster's application version with [`FeatureLevels`], and records its founding.
 //!
 //! The version is replicated state, which only a *raise* entry changes. A node proposes one after
-//! all members have reported the new version. A node that supports no more than the cluster's
-//! version takes no part in that.
+//! all members have reported the new version, and the leader does not wait for silent learners. A node
+//! that supports no more than the cluster's version takes no part in that.
 //!
 //! A new cluster holds back its first command until its version is decided. Each founder reports
 //! its version along with its [initial state](super::initial). A founder that stays silent for
@@ -232,8 +232,13 @@ impl Negotiation {
     }
 
     /// Returns what node `me` must propose next, and the value for [`Process::queried_in`] once that
-    /// is applied.
-    pub(super) fn next(&self, me: NodeId, process: Process) -> Option<(Bytes, u64)> {
+    /// is applied. A raise does not wait for the `silent` learners.
+    pub(super) fn next(
+        &self,
+        me: NodeId,
+        process: Process,
+        silent: &[NodeId],
+    ) -> Option<(Bytes, u64)> {
         if let Some(entry) = self.founding(me, process) {
             return Some((entry, process.queried_in.unwrap_or(u64::MAX)));
         }
@@ -245,7 +250,7 @@ impl Negotiation {
             encoding::statement(me, self.offered, self.levels.statement(is_query))
         } else {
             let is_overdue = process.is_overdue && self.is_undecided();
-            let due = self.levels.due(self.members.iter().copied());
+            let due = self.levels.due_without(silent);
             let version =
                 due.or_else(|| is_overdue.then(|| self.version_without_silent_founders()));
             encoding::raise(version?.try_into().ok()?)
@@ -287,6 +292,7 @@ pub(super) async fn negotiate<S: StateMachine>(
     me: NodeId,
     is_new: bool,
     mut negotiation: watch::Receiver<Negotiation>,
+    mut silent_learners: watch::Receiver<Vec<NodeId>>,
 ) {
     let (mut process, mut overdue_at, mut has_replayed) =
         (Process::new(None, is_new), None, is_new);
@@ -296,7 +302,7 @@ pub(super) async fn negotiate<S: StateMachine>(
             let view = negotiation.borrow_and_update();
             let is_unrecorded = view.stage == Stage::Running && view.initial.is_some();
             (
-                view.next(me, process),
+                view.next(me, process, &silent_learners.borrow_and_update()),
                 view.stage == Stage::Founding && view.is_undecided(),
                 is_unrecorded,
             )
@@ -319,7 +325,10 @@ pub(super) async fn negotiate<S: StateMachine>(
                 }
             },
             (None, Some(at)) => drop(timeout_at(at, negotiation.changed()).await),
-            (None, None) => drop(negotiation.changed().await),
+            (None, None) => tokio::select! {
+                _ = negotiation.changed() => {}
+                Ok(()) = silent_learners.changed() => {}
+            },
         }
     }
 }

@@ -10,6 +10,7 @@
 //! | [`has_stopped_replying`] | 2 | the arrival of a reply, in heartbeat intervals |
 //! | [`has_stopped_storing`] | 2 | the last advance of a lagging follower, in heartbeat intervals |
 //! | [`deserves_retention`] | 5 | the acknowledged round |
+//! | [`is_silent_learner`] | an option | the arrival of a reply, in heartbeat intervals |
 //!
 //! A round is the send time of a request, so it includes the delay in both directions. The arrival of a
 //! reply does not, which suits decisions that must tolerate a congested link.
@@ -17,7 +18,9 @@
 //! A wrong answer here costs only availability. Leases and check-quorum affect safety, and use the
 //! quorum's round instead.
 
-use crate::{ProgressState, Round, Timestamp, consensus::node::Node, flow::progress::Progress};
+use crate::{
+    NodeId, ProgressState, Round, Timestamp, consensus::node::Node, flow::progress::Progress,
+};
 
 /// A follower on a slow or lossy link may send no reply for this many election timeouts.
 const UNHEARD_TIMEOUTS: u32 = 2;
@@ -91,4 +94,14 @@ pub(crate) fn may_supply_copy(node: &Node, progress: &Progress, resumed_at: Time
 /// Returns whether the log should exceed its size limit for a follower that is catching up.
 pub(crate) fn deserves_retention(node: &Node, progress: &Progress) -> bool {
     node.now < sent_at(progress.acked_round) + node.config.election_timeout * RETENTION_TIMEOUTS
+}
+
+/// Returns whether the cluster no longer waits for follower `id`. A pause of the leader does not count.
+pub(crate) fn is_silent_learner(node: &Node, id: NodeId, progress: &Progress) -> bool {
+    let Some(timeout) = node.options.learner_timeout else { return false };
+    let silence = node.config.heartbeat_interval.saturating_mul(progress.replies.missed);
+    // A follower that replies in time has missed at most the latest heartbeats.
+    timeout <= silence
+        && has_stopped_replying(node, progress)
+        && !node.memberships.current().is_voter(id)
 }

@@ -9,7 +9,7 @@ pub(crate) mod writes;
 
 use std::sync::Arc;
 
-use crate::{EntryId, Index, Membership, RaftCore, Term};
+use crate::{EntryId, Index, Membership, RaftCore, Term, health::liveness};
 
 /// Log queries.
 impl RaftCore {
@@ -58,11 +58,13 @@ impl RaftCore {
             return self.node.commit_index();
         }
         let leading = self.state.leading().into_iter();
-        let followers = leading.flat_map(|leading| leading.replication.progress.values());
+        let followers = leading.flat_map(|leading| leading.replication.progress.iter());
         followers
-            .filter(|progress| !progress.is_witness())
+            .filter(|&(&id, progress)| {
+                !progress.is_witness() && !liveness::is_silent_learner(&self.node, id, progress)
+            })
             .map(
-                |progress| {
+                |(_, progress)| {
                     if progress.sending.is_in_flight() {
                         Index::ZERO
                     } else {

@@ -63,6 +63,7 @@ struct Settings {
     dir: PathBuf,
     address: String,
     seeds: Vec<String>,
+    voters: Option<usize>,
     scripts: Scripts,
     initial: Initial,
     setup: Arc<Setup>,
@@ -100,6 +101,7 @@ impl Db {
             dir: dir.into(),
             address: address.into(),
             seeds: seeds.into_iter().map(Into::into).collect(),
+            voters: None,
             scripts: Scripts::default(),
             initial: Initial::Empty,
             setup: Arc::new(|_| Ok(())),
@@ -127,6 +129,13 @@ impl<E: Extension> Builder<E> {
     /// read and change all data.** See [`kontiki::Builder::trust_network`].
     pub fn trust_network(mut self) -> Self {
         self.settings.trusts_network = true;
+        self
+    }
+
+    /// Sets how many nodes vote. The default is the number of seeds, but at least three. Further nodes
+    /// serve all requests as learners. See [`kontiki::Builder::voters`].
+    pub fn voters(mut self, count: usize) -> Self {
+        self.settings.voters = Some(count);
         self
     }
 
@@ -415,6 +424,7 @@ impl Settings {
     fn node<E: Extension>(self, machine: Machine<E>) -> kontiki::Builder<Machine<E>> {
         let node = Raft::joiner(machine).data_dir(self.dir.join(RAFT_DIR)).seeds(self.seeds);
         let node = node.listen(&self.address).advertise(self.address);
+        let node = self.voters.into_iter().fold(node, kontiki::Builder::voters);
         #[cfg(feature = "tls")]
         let node = self.secret.into_iter().fold(node, kontiki::Builder::secret);
         if self.trusts_network { node.trust_network() } else { node }

@@ -1,7 +1,7 @@
 //! The error of a [`Db`](crate::Db).
 
 use kontiki::{
-    ExecuteError, Fault, Retry, StartError,
+    ExecuteError, Fault, LeaveError, Retry, StartError,
     db::{Constraint, DatabaseError, MigrationFailure, QueryError},
     remote::ClientError,
 };
@@ -72,6 +72,9 @@ pub enum Error {
     /// The node has stopped.
     #[error(transparent)]
     Stopped(#[from] Fault),
+    /// The node has not left its cluster.
+    #[error(transparent)]
+    Leave(#[from] LeaveError),
     /// A command on this node has failed. See [`retry`](Self::retry).
     #[error(transparent)]
     Execute(ExecuteError),

@@ -229,6 +229,15 @@ impl<E: Extension> Db<E> {
     pub async fn shutdown(self) -> Result<(), Error> {
         Ok(self.link.raft.shutdown().await?)
     }
+
+    /// Removes this member from its cluster for good, and stops the node for all clones. See [`Raft::leave`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if that would cost the quorum or the last copy of the data. The node then keeps running.
+    pub async fn leave(&self) -> Result<(), Error> {
+        Ok(self.link.raft.leave().await?)
+    }
 }
 
 impl<E: Extension, C: Connection<Sql<E>>> Db<E, Remote<E, C>> {

@@ -4,6 +4,7 @@
 
 mod admin;
 mod backup;
+mod leave;
 mod proposals;
 mod reads;
 mod status;

@@ -40,6 +40,8 @@ pub(in crate::db) struct Comparisons {
     /// The comparison that this node must request.
     wanted: Option<Scope>,
     members: BTreeSet<u64>,
+    /// Those of them that have no vote.
+    pub(super) learners: BTreeSet<u64>,
     /// The latest round of each scope.
     rounds: BTreeMap<Scope, Round>,
     differences: BTreeSet<Difference>,
@@ -74,6 +76,7 @@ impl Comparisons {
             scan_time: Duration::ZERO,
             wanted: None,
             members: BTreeSet::new(),
+            learners: BTreeSet::new(),
             rounds: BTreeMap::new(),
             differences: BTreeSet::new(),
             latest: None,
@@ -196,7 +199,10 @@ impl Comparisons {
             }
             let result = round.evaluate(&self.members);
             // Only a member that agrees with a majority has disproved its earlier differences.
-            let has_majority = result.missing.len() * 2 < self.members.len();
+            // A cluster that was scaled down may have as many absent learners as voters.
+            let is_learner = |id: &&NodeId| self.learners.contains(&id.get());
+            let absent = result.missing.keys().filter(is_learner).count();
+            let has_majority = (result.missing.len() - absent) * 2 < self.members.len() - absent;
             self.differences.retain(|earlier| {
                 let is_covered = scope == Scope::Contents || earlier.is_in_schema;
                 !has_majority || !is_covered || result.missing.contains_key(&earlier.node)

@@ -52,6 +52,8 @@ impl Coordinator {
         let members = membership.members.iter().filter(|member| !member.is_witness());
         let members: BTreeSet<u64> = members.map(|member| member.id.get()).collect();
         self.upgrade.on_members(at, members.clone());
+        let is_learner = |id: &u64| !membership.is_voter(NodeId(*id));
+        self.comparisons.learners = members.iter().copied().filter(is_learner).collect();
         self.comparisons.on_members(members);
         // After a restart or a change of the members, the majority may be another.
         if self.repair.outvoted_by().is_some() {

@@ -49,6 +49,10 @@ pub(crate) enum Note {
     Close {
         round: u64,
     },
+    /// The round continues without the offers of silent learners.
+    Proceed {
+        round: u64,
+    },
     /// The sender holds its commands. The last member's `basis` is that of the trial and the switch.
     Ready {
         round: u64,
@@ -93,6 +97,9 @@ pub(crate) struct Offer {
     /// Identifies the pending migrations, once they have passed an early trial.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(in crate::db) passed_migrations: Option<u64>,
+    /// Whether the member knows [`Note::Proceed`].
+    #[serde(default)]
+    pub(in crate::db) can_proceed: bool,
 }
 
 /// The result of trying a migration on the data as of the index `at`.

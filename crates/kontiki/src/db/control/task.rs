@@ -2,8 +2,11 @@
 
 use std::{future::pending, pin::Pin, sync::Arc};
 
-use kontiki_raft::{Bytes, Rejection, Timestamp};
-use tokio::time::{Instant, sleep};
+use kontiki_raft::{Bytes, NodeId, Rejection, Timestamp};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep},
+};
 
 use super::{Coordinator, Shared, record::Note, repair, report::Reporter};
 use crate::{
@@ -28,17 +31,23 @@ pub(in crate::db) async fn run<A: Transactional<D>, D: Database>(
     raft: WeakRaft<Persistent<A, D>>,
     shared: Arc<Shared>,
     identity: NodeIdentity,
+    silent_learners: watch::Receiver<Vec<NodeId>>,
 ) {
     tokio::select! {
         biased;
         () = shared.closed.notified() => {}
-        () = coordinate(&raft, &shared, identity) => {}
+        () = coordinate(&raft, &shared, identity, silent_learners) => {}
         () = shared.excuse.run(&raft) => {}
         _ = repair::run(&raft, &shared, identity.id) => {}
     }
 }
 
-async fn coordinate<S: StateMachine>(raft: &WeakRaft<S>, shared: &Shared, identity: NodeIdentity) {
+async fn coordinate<S: StateMachine>(
+    raft: &WeakRaft<S>,
+    shared: &Shared,
+    identity: NodeIdentity,
+    mut silent_learners: watch::Receiver<Vec<NodeId>>,
+) {
     let started = Instant::now();
     let seed = mix(identity.cluster ^ identity.id.get());
     let mut reporter = Reporter::new(identity);
@@ -49,6 +58,7 @@ async fn coordinate<S: StateMachine>(raft: &WeakRaft<S>, shared: &Shared, identi
     loop {
         let now = Timestamp(0) + started.elapsed();
         let deadline = shared.with(|Coordinator { upgrade, comparisons, .. }| {
+            upgrade.silent_learners.clone_from(&silent_learners.borrow_and_update());
             let entry = upgrade.poll(identity.id, now, proposed_in, &|| Stamp::now().ok());
             comparisons.advance(now, seed);
             if in_flight.is_none() {
@@ -76,6 +86,7 @@ async fn coordinate<S: StateMachine>(raft: &WeakRaft<S>, shared: &Shared, identi
                 in_flight = None;
             }
             () = shared.proposer.notified() => {}
+            Ok(()) = silent_learners.changed() => {}
             () = or_never(deadline.map(|at| sleep(at - now))) => {}
         }
     }

@@ -213,6 +213,7 @@ impl<S: StateMachine> Kind for Machines<S> {
             reporting: Reporting::OnRequest,
             apply_before: None,
             traces_replay: false,
+            learner_timeout: None, // the learner of a move is removed or promoted
         };
         let OpenedNode { node, applier } =
             stored.open(start, options, clock.now()).map_err(StartError::Restore)?;

@@ -79,10 +79,11 @@ impl TracedReplay {
             index,
             Box::new(move |command| {
                 if index == first {
+                    // Every restart logs this, so it names no procedure.
                     tracing::info!(
                         %first, %last,
-                        "replaying entries one at a time; if the same entry ends the process at every \
-                         start, see {ENTRY_PROCEDURE}",
+                        "replaying entries one at a time; if the process ends without an error, the \
+                         last of these messages names the entry",
                     );
                 }
                 tracing::info!(%index, command, "replaying an entry");

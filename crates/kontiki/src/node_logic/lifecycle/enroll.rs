@@ -124,9 +124,12 @@ impl JoinRequest {
             MemberRole::Learner { promotion: Promotion::Replacing(old) } => Some(old),
             _ => None,
         });
+        // Any other data node asks for its promotion itself, if its cluster lacks a voter.
+        let automatic = MemberRole::Learner { promotion: Promotion::WhenCaughtUp };
+        let auto_promote = self.is_witness || here.iter().any(|member| member.role == automatic);
         let add = match established.last().map(|old| old.id).or(intended) {
             Some(old) => Change::Replace { old, address, context },
-            None => Change::AddLearner { address, context, auto_promote: true },
+            None => Change::AddLearner { address, context, auto_promote },
         };
         let changes = abandoned.iter().map(|it| Change::Remove(it.id)).chain([add]).collect();
         Ok(Enrollment { base, changes })

@@ -15,6 +15,7 @@ pub mod report;
 pub mod reservation;
 pub mod seeds;
 pub mod sole_founder;
+pub mod standby;
 
 pub mod retention;
 

@@ -2,7 +2,7 @@
 //!
 //! The file names its cluster and store IDs, and is ignored if they differ from the directory's. A
 //! rebuild therefore clears it, even if an older release performs it. Layout:
-//! `docs/internals/log-format.md`.
+//! `docs/internals/log-format.md`. Earlier releases reject further fields, so a demotion has its own file.
 
 use std::path::Path;
 
@@ -37,6 +37,8 @@ pub struct Record {
     pub scope: Option<String>,
     /// Set if the directory must not serve.
     pub fence: Option<Fence>,
+    /// Whether the node was demoted on request, so that it never [asks for a vote](super::standby).
+    pub is_demoted: bool,
 }
 
 /// How a node became a member.
@@ -90,6 +92,7 @@ impl Record {
             lineage: Lineage::NONE,
             scope: None,
             fence: None,
+            is_demoted: false,
         }
     }
 
@@ -192,8 +195,13 @@ impl Record {
     pub(super) fn read(disk: &dyn Disk, dir: &Path) -> Result<Option<Self>, DiskError> {
         let file = file(dir);
         let Some(content) = file.read(disk)? else { return Ok(None) };
-        let record = Self::decode(Reader(content.into()));
-        record.map(Some).map_err(|error| DiskError::damaged(file.path(), 0, error.to_string()))
+        let mut record = Self::decode(Reader(content.into()))
+            .map_err(|error| DiskError::damaged(file.path(), 0, error.to_string()))?;
+        // Only a demoted node has this file, so an unreadable one must not keep it from starting.
+        let demoted = demotion_file(dir).read(disk);
+        let own = record.store.get().to_le_bytes();
+        record.is_demoted = demoted.map_or(true, |store| store.is_some_and(|store| store == own));
+        Ok(Some(record))
     }
 
     /// Replaces the file in `dir` durably.
@@ -225,7 +233,11 @@ impl Record {
                 put(&mut buf, peer.get());
             }
         }
-        file(dir).replace(disk, &buf)
+        file(dir).replace(disk, &buf)?;
+        if self.is_demoted {
+            demotion_file(dir).replace(disk, &self.store.get().to_le_bytes())?;
+        }
+        Ok(())
     }
 
     fn decode(mut reader: Reader) -> Result<Self, DecodeError> {
@@ -248,6 +260,7 @@ impl Record {
                 3 => Some(Fence::RolledBack { peer: NodeId(reader.number()?) }),
                 tag => return Err(DecodeError::Tag { what: "fence", tag }),
             },
+            is_demoted: false,
         };
         reader.finish()?;
         Ok(record)
@@ -264,4 +277,8 @@ pub(super) fn is_unused(recovered: &Recovered) -> bool {
 
 fn file(dir: &Path) -> SmallFile {
     SmallFile::new(dir.join("lineage"), *b"KTKLINEA")
+}
+
+fn demotion_file(dir: &Path) -> SmallFile {
+    SmallFile::new(dir.join("demoted"), *b"KTKDEMOT")
 }

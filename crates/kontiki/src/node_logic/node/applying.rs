@@ -2,7 +2,7 @@
 
 use super::{Node, NodeAction};
 
-use std::sync::Arc;
+use std::{io, sync::Arc};
 
 use kontiki_raft::{Apply, EntryId, Index, Input, Membership, RaftCore, SnapshotMeta, Timestamp};
 
@@ -157,8 +157,10 @@ impl<S: StateMachine, W> Node<S, W> {
                 }
             }
             ApplyEvent::Failed(fault) => {
-                if let (Some(replay), Fault::Machine { upto, .. }) =
+                // A node that is too old for an entry needs an upgrade, and its cluster no repair.
+                if let (Some(replay), Fault::Machine { upto, source }) =
                     (&self.applying.traced_replay, &fault)
+                    && source.kind() != io::ErrorKind::Unsupported
                 {
                     replay.report_suspects(self.applying.applied_index, upto.index);
                 }

@@ -18,6 +18,7 @@ use crate::{
         lifecycle::{
             history::Summary,
             open::{OpenOptions, OpenedNode},
+            standby::Standby,
         },
         status::NodeIdentity,
     },
@@ -37,6 +38,7 @@ pub(super) struct Ready<S: StateMachine> {
     pub(super) has_strict_log_limit: bool,
     pub(super) has_disk_reserve: bool,
     pub(super) is_sole_founder: bool,
+    pub(super) standby: Option<Standby>,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) listen: String,
     pub(super) opened: Opened<S>,
@@ -102,7 +104,7 @@ impl<S: StateMachine> Ready<S> {
             has_new_members: false,
         };
         let record = Some(guard.subscribe());
-        let group = Standalone::new(driver, resources, sources, known_stores, guard);
+        let group = Standalone::new(driver, resources, sources, known_stores, guard, self.standby);
         tokio::spawn(group.run(clock).instrument(span.clone()));
         let Self { session_policy, extension, application, context, .. } = self;
         let extension = AssertUnwindSafe(extension);

@@ -23,6 +23,7 @@ use crate::{
             lineage::hash,
             open::{OpenOptions, node_settings},
             seeds::Settings,
+            standby::Standby,
         },
     },
     transport::{group_span, isolation::isolatable},
@@ -69,6 +70,7 @@ impl<S: StateMachine> Builder<S> {
         let context =
             self.context.take().map(|it| OwnContext::new(it, self.is_witness)).transpose()?;
         let seeds = self.seed_settings()?;
+        let voter_target = self.voter_target(seeds.as_ref())?;
         self.limit_exposure().await?;
         self.check_restore().await?;
         let apply_before = self.apply_limit()?;
@@ -108,7 +110,11 @@ impl<S: StateMachine> Builder<S> {
         if let Network::Tcp(tcp) = &mut network {
             opened.check_place(tcp, token_to_join).await?;
         }
+        let standby = voter_target.map(|(target, seeds)| {
+            Standby::new(target, seeds, opened.identity.node, &opened.identity.genesis)
+        });
         let ready = Ready {
+            standby,
             options: OpenOptions { has_had_peers: !opened.known_stores.is_empty(), ..options },
             has_strict_log_limit: self.has_strict_log_limit,
             has_disk_reserve: self.has_disk_reserve,
@@ -140,6 +146,8 @@ impl<S: StateMachine> Builder<S> {
             reporting: Reporting::Periodic,
             apply_before,
             traces_replay: self.is_database,
+            // Without snapshots, a learner can catch up only from the log.
+            learner_timeout: can_save.then_some(self.learner_timeout),
         }
     }
 

@@ -7,7 +7,8 @@
 //!
 //! Only the switch changes the data, so a replay skips failed attempts, whichever release runs it.
 //! Safety rests on [`Switch::only_at`]. Holding commands merely lets an attempt succeed, so a node may
-//! release them at any time. A restart or a membership change starts a new round.
+//! release them at any time. A restart or a membership change starts a new round. The leader ends the wait
+//! for the offers of silent learners with a *proceed* note.
 
 mod early_trial;
 mod later_offer;
@@ -56,6 +57,8 @@ pub(in crate::db) struct Upgrade {
     /// An upper bound of the last entry that has changed the data.
     changed_at: Index,
     members: BTreeSet<u64>,
+    /// Empty unless this node is the leader.
+    pub(super) silent_learners: Vec<NodeId>,
     round: Round,
     /// Counts restored snapshots. Each may have skipped the start of a round.
     epoch: u64,
@@ -123,10 +126,12 @@ impl Upgrade {
                 is_new,
                 first_migration: None,
                 passed_migrations: None,
+                can_proceed: true,
             },
             state,
             changed_at: state.applied,
             members: BTreeSet::new(),
+            silent_learners: Vec::new(),
             round: Round::default(),
             epoch: 0,
             is_current: false,
@@ -327,6 +332,10 @@ impl Upgrade {
             Note::Close { round } if round == current.id => {
                 current.is_closed = !self.state.is_decided;
             }
+            Note::Proceed { round } if round == current.id => current.is_closed = true,
+            // A learner of an earlier release does not know that the round has proceeded without it.
+            Note::Ready { from, .. } | Note::Tried { from, .. }
+                if current.is_closed && !current.offers.contains_key(&from) => {}
             Note::Ready { round, from, basis } if round == current.id => {
                 let is_last =
                     current.ready.insert(from) && current.ready.len() == current.offers.len();
@@ -470,6 +479,9 @@ impl Upgrade {
             self.has_released |= self.target().is_some_and(|target| target.rules == Rules::FIRST);
             return is_asked.then(|| Note::Offer { round, from, offer: self.offer }.encode());
         }
+        if let Some(entry) = self.skip_silent_learners(from) {
+            return Some(entry);
+        }
         match self.target() {
             None => self.await_founders(now),
             Some(_) if self.lacks_common_first_migration() => {
@@ -485,6 +497,25 @@ impl Upgrade {
             }
             Some(target) => self.switch_rules(target.rules, stamper),
         }
+    }
+
+    /// Returns the entry that lets the upgrade continue, if only silent learners keep it from doing so.
+    fn skip_silent_learners(&self, me: u64) -> Option<Bytes> {
+        let Round { id: round, ref offers, is_closed, .. } = self.round;
+        let is_silent = |id: u64| self.silent_learners.contains(&NodeId(id));
+        // A member of an earlier release would skip the note, and never take part in the attempt.
+        let are_others_ready = self
+            .members
+            .iter()
+            .all(|&id| is_silent(id) || offers.get(&id).is_some_and(|offer| offer.can_proceed));
+        if !self.state.is_decided || !are_others_ready {
+            return None;
+        }
+        // An earlier offer may hold the version back, or make the attempt wait. A new round drops it.
+        if offers.keys().any(|&id| is_silent(id)) {
+            return Some(self.start(me));
+        }
+        (!is_closed && offers.len() < self.members.len()).then(|| Note::Proceed { round }.encode())
     }
 
     fn start(&self, from: u64) -> Bytes {
