@@ -19,7 +19,10 @@ pub use crate::{
         event_loop::{Next, Runnable},
         mailbox::defer_deliveries,
     },
-    standalone::stepped::{Proposal, SteppedNode, SteppedWorkers},
+    standalone::{
+        restore_variable::is_restore_requested,
+        stepped::{Proposal, SteppedNode, SteppedWorkers},
+    },
     transport::{isolation::Isolation, tcp::http_clients::HttpRejection},
 };
 #[cfg(feature = "serde")]

@@ -42,8 +42,8 @@ pub use kontiki::tls::Secret;
 use kontiki::{
     Context, Disk as _, RealDisk,
     db::{
-        self, Database, Digest, ErrorClass, ImportFn, Interrupt, Never, RowChanges, Rows, Rules,
-        SpaceProbe, Step, SyncFn, VerifyFn,
+        self, Database, Digest, ErrorClass, ExportFn, ImportFn, Interrupt, Never, RowChanges, Rows,
+        Rules, SpaceProbe, Step, SyncFn, VerifyFn,
     },
     storage::DiskSpace,
 };
@@ -380,6 +380,10 @@ impl Database for Sqlite {
         let file = Arc::clone(&self.file);
         let path = path.to_owned();
         Box::new(move || with_large_stack(|| plain::import(&file, &path)))
+    }
+
+    fn plain_exporter(view: View) -> Option<ExportFn> {
+        Some(Box::new(move |to| plain::write(view, to)))
     }
 
     fn engine_version() -> Option<String> {

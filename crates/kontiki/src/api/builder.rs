@@ -22,7 +22,7 @@ use crate::{
         sessions::{SessionLimits, SessionResponse},
         snapshots::SessionCodec,
     },
-    node_logic::lifecycle::record::Scope,
+    node_logic::lifecycle::{rebuild::Order, record::Scope},
     runtime::handle_parts::Adapter,
     transport::{Streams, Transport, isolation::Isolation, tcp::Connector},
 };
@@ -47,6 +47,9 @@ pub struct Builder<S: StateMachine> {
     pub(crate) apply_before: Option<u64>,
     /// Whether the node reads `KONTIKI_APPLY_BEFORE`, and logs which entry it cannot apply.
     pub(crate) is_database: bool,
+    /// Whether the node reads `KONTIKI_REBUILD` and `KONTIKI_RESTORE`.
+    pub(crate) reads_recovery_variables: bool,
+    pub(crate) rebuild: Option<Order>,
     pub(crate) join: Option<Vec<String>>,
     pub(crate) seeds: Option<Vec<String>>,
     pub(crate) voters: Option<usize>,
@@ -101,6 +104,8 @@ impl<S: StateMachine> Raft<S> {
             applies_early: false,
             apply_before: None,
             is_database: false,
+            reads_recovery_variables: false,
+            rebuild: None,
             join: None,
             seeds: None,
             voters: None,
@@ -413,6 +418,12 @@ impl<S: StateMachine> Builder<S> {
     ///
     /// Remove it before you change the seeds. With this setting, every start waits until the
     /// cluster has as many voters as a majority of the listed seeds.
+    ///
+    /// The node of a typed application or a database also reads the environment variable
+    /// `KONTIKI_RESTORE`, unless that is empty. Its value is `PATH@sha256:CHECKSUM`, and replaces this
+    /// setting and any import. Only the node that restores the file needs it. Every node fails to start
+    /// unless its cluster began with that checksum. The variable affects every such node in the process.
+    #[doc(alias = "KONTIKI_RESTORE")]
     pub fn restore_file(mut self, path: impl Into<PathBuf>) -> Self {
         let open = Box::new(|path: &Path, _: &Path, _: &str| {
             let named = |error: io::Error| {

@@ -4,7 +4,7 @@
 
 use std::{
     fs::{self, File},
-    io::{self, Read, SeekFrom},
+    io::{self, Read, Seek as _, SeekFrom},
     path::Path,
 };
 
@@ -42,7 +42,31 @@ impl Origin {
             Source::File { path, has_wal, .. } => Self::of_file(path, *has_wal).map_err(|error| {
                 io::Error::new(error.kind(), format!("{}: {error}", path.display()))
             }),
+            Source::Pinned { checksum, .. } => Ok(Some(checksum.clone())),
         }
+    }
+
+    /// Parses a SHA-256 as `sha256sum` prints it.
+    pub(crate) fn from_hex(text: &str) -> Option<Self> {
+        let digits: Option<Vec<u32>> = text.chars().map(|digit| digit.to_digit(16)).collect();
+        let digits = digits.filter(|digits| digits.len() == 2 * Sha256::output_size())?;
+        let bytes = digits.chunks(2).map(|pair| u8::try_from(16 * pair[0] + pair[1]).ok());
+        bytes.collect::<Option<Bytes>>().map(Self)
+    }
+
+    /// Opens the file at `path`, and checks that it has these contents.
+    pub(crate) fn open(&self, path: &Path) -> io::Result<File> {
+        let open = || {
+            let mut file = File::open(path)?;
+            if digest(&file)? != self.0 {
+                let why = "the file has another checksum than the setting names; check it with \
+                           `kontiki admin verify`";
+                return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+            }
+            file.rewind()?;
+            Ok(file)
+        };
+        open().map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
     }
 
     fn of_file(path: &Path, has_wal: bool) -> io::Result<Option<Self>> {

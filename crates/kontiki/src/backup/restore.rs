@@ -19,7 +19,7 @@ use super::{
     BackupError, BackupInfo, StateKind,
     format::BackupReader,
     marker::{Marker, Stage},
-    origin::Recorded,
+    origin::{Origin, Recorded},
 };
 use crate::{
     LogStore, OpenedLog, StartError, StateMachine,
@@ -44,6 +44,11 @@ pub(crate) enum Source {
         has_wal: bool,
         /// Called only on the node that restores it.
         open: Opener,
+    },
+    /// A backup whose checksum is known, so that only the node that restores it needs the file.
+    Pinned {
+        path: PathBuf,
+        checksum: Origin,
     },
 }
 

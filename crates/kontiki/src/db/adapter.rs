@@ -21,6 +21,9 @@ pub type VerifyFn = Box<dyn FnOnce(&Interrupt) -> io::Result<()> + Send>;
 /// Reads a database of another program. See [`Database::importer`].
 pub type ImportFn = Box<dyn FnOnce() -> io::Result<Box<dyn io::Read>> + Send>;
 
+/// Writes a database for another program. See [`Database::plain_exporter`].
+pub type ExportFn = Box<dyn FnOnce(&mut dyn io::Write) -> io::Result<()> + Send>;
+
 /// An embedded database that [`Persistent`](super::Persistent) can replicate.
 ///
 /// It holds the application's data, and one table of opaque rows for the library. Commits must be
@@ -264,6 +267,13 @@ pub trait Database: Send + 'static {
         let _ = path;
         let why = "the adapter does not support imports; see `Persistent::adopt`";
         Box::new(move || Err(io::Error::new(io::ErrorKind::Unsupported, why)))
+    }
+
+    /// Returns a function that writes `view` as an unreplicated database file, without the library's rows.
+    /// It runs on any thread. The default returns `None`, for an adapter that has no such export.
+    fn plain_exporter(view: Self::View) -> Option<ExportFn> {
+        drop(view);
+        None
     }
 
     /// Returns the release of the engine, if results can depend on it. Members report differences.

@@ -11,6 +11,7 @@ use super::{
     control::{Coordinator, Shared, record::Control, task, verdict::Verdict},
     digest::Scope,
     error::{catch_engine_panic, corruption},
+    export::{Export, Exporter},
     inspector::{Inspector, diagnose},
     migrations::{Migrations, Steps},
     query_slots::Changes,
@@ -499,8 +500,10 @@ impl<A: Transactional<D>, D: Database> StateMachine for Persistent<A, D> {
             timeout: Box::new(move |command| rehearser.timeout(command)),
             run: |raft, attempt| Box::pin(raft.rehearse(attempt)),
         }));
+        client.exporter = Some(Box::new(Exporter::<Self>(Export::of)));
         builder.extension = Some(Arc::new(client));
         builder.is_database = true;
+        builder.reads_recovery_variables = true;
         builder.on_start = |raft| {
             let silent = raft.parts.silent_learners.clone();
             tokio::spawn(task::run(raft.downgrade(), raft.shared(), raft.identity(), silent));

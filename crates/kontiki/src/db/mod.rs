@@ -19,6 +19,7 @@ mod apply;
 pub(crate) mod control;
 pub(crate) mod digest;
 mod error;
+mod export;
 mod files;
 mod inspector;
 mod interrupt;
@@ -40,10 +41,13 @@ mod vacuum;
 use std::{task::Poll, time::Duration};
 
 pub use abort::{Abort, OtherError};
-pub use adapter::{Database, ErrorClass, ImportFn, RowChanges, Rows, Step, SyncFn, VerifyFn};
+pub use adapter::{
+    Database, ErrorClass, ExportFn, ImportFn, RowChanges, Rows, Step, SyncFn, VerifyFn,
+};
 pub use admin::MaintenanceError;
 pub use digest::Digest;
 pub use error::{DatabaseError, panic_message};
+pub use export::Export;
 pub use files::unpack_backup;
 pub use interrupt::Interrupt;
 pub use machine::Persistent;
@@ -59,7 +63,7 @@ pub use crate::{
     backup::space::{SpaceProbe, space_to_keep},
     typed::{
         Constraint, Never, Protocol, QueryError, Rng, TypedMachine,
-        migration_failure::MigrationFailure, rules::Rules,
+        migration_failure::MigrationFailure, rules::Rules, version_status::VersionStatus,
     },
 };
 

@@ -1,10 +1,10 @@
 //! The settings with which an operator recovers from an entry that no node can apply.
 
-use std::{env, num::NonZeroU64};
+use std::num::NonZeroU64;
 
 use kontiki_raft::Index;
 
-use super::start::setting;
+use super::start::{setting, variable};
 use crate::{Builder, StartError, StateMachine};
 
 /// The environment variable for [`Builder::apply_before`].
@@ -30,10 +30,7 @@ impl<S: StateMachine> Builder<S> {
 }
 
 fn apply_limit_from_environment() -> Result<Option<u64>, StartError> {
-    let Some(value) = env::var_os(APPLY_BEFORE).filter(|value| !value.is_empty()) else {
-        return Ok(None);
-    };
-    let value = value.to_string_lossy();
+    let Some(value) = variable(APPLY_BEFORE) else { return Ok(None) };
     let index = value.parse::<NonZeroU64>().map_err(|_| {
         setting(format!(
             "{APPLY_BEFORE} is {value:?}, which is not a log index; set it to a positive integer, \

@@ -3,7 +3,9 @@
 pub(crate) mod apply_thread;
 mod entry_recovery;
 pub(crate) mod log_thread;
+mod rebuild;
 mod restore;
+pub(crate) mod restore_variable;
 mod running;
 mod seeds;
 pub(crate) mod start;

@@ -1,12 +1,15 @@
 //! Decides whether a starting node restores its configured backup, ignores it, or fails.
 
-use std::{io, path::Path, sync::Arc, time::Duration};
+use std::{fs::File, io, path::Path, sync::Arc, time::Duration};
 
 use kontiki_disk::Disk;
 use kontiki_log::{Identity, IdentityRequest, is_unused_dir, lock_dir};
 use kontiki_raft::{Membership, NodeId};
 
-use super::start::{blocking, random, setting};
+use super::{
+    restore_variable::RESTORE,
+    start::{blocking, random, setting},
+};
 use crate::{
     Builder, LogFailure, Raft, StartError, StateMachine,
     backup::{
@@ -22,8 +25,11 @@ impl<S: StateMachine> Builder<S> {
     /// Validates the settings of a restore, and drops one that the node's data makes obsolete.
     pub(super) async fn check_restore(&mut self) -> Result<(), StartError> {
         let Some(source) = &self.backup else { return Ok(()) };
+        let is_file = !matches!(source, Source::Open(_));
+        // An operator's variable may outlast the program's switch from `bootstrap` to `join`.
+        let may_stay = self.has_pinned_backup() && self.stored_identity().await?.is_some();
         // Several initial members could not agree on a cluster ID that was never used before.
-        if self.join.is_some() || 1 < self.bootstrap.len() {
+        if (self.join.is_some() || 1 < self.bootstrap.len()) && !may_stay {
             return Err(setting(
                 "a restore bootstraps a cluster of one node; use `seeds`, or list only this node in \
                  `bootstrap`, then add the other nodes as new members that `join`",
@@ -33,7 +39,7 @@ impl<S: StateMachine> Builder<S> {
             return Err(setting("a restore requires a data directory; set `data_dir`"));
         }
         // With `bootstrap`, `restore` checks that the data comes from its backup.
-        let is_optional = self.seeds.is_some() || matches!(source, Source::File { .. });
+        let is_optional = self.seeds.is_some() || is_file;
         if !is_optional || self.is_restoring().await? {
             return Ok(());
         }
@@ -53,7 +59,10 @@ impl<S: StateMachine> Builder<S> {
     /// take the data of a rehearsal for that of the file.
     async fn check_origin(&mut self) -> Result<(), StartError> {
         let recorded = self.in_data_dir(|disk, dir| Ok(Recorded::read(disk, dir))).await?;
-        let Some(recorded) = recorded.transpose() else { return Ok(()) };
+        let Some(recorded) = recorded.transpose() else {
+            // The releases without that record have ignored the variable, so it has restored nothing.
+            return if self.has_pinned_backup() { Err(self.other_origin()) } else { Ok(()) };
+        };
         let Some(found) = self.origin_of_backup().await? else { return Ok(()) };
         // An unreadable record matters only while the file exists.
         if recorded.map_err(|error| StartError::Log(error.into()))?.origin == found {
@@ -62,12 +71,24 @@ impl<S: StateMachine> Builder<S> {
         Err(self.other_origin())
     }
 
+    fn has_pinned_backup(&self) -> bool {
+        matches!(self.backup, Some(Source::Pinned { .. }))
+    }
+
     pub(super) fn other_origin(&self) -> StartError {
+        let dir = self.data_dir.clone().expect("the settings were validated");
         let input = match &self.backup {
+            Some(Source::Pinned { .. }) => {
+                return setting(format!(
+                    "the node in {} or its cluster has data that did not begin with the backup in \
+                     {RESTORE}. To keep that data, remove the variable; to replace it, stop all nodes, \
+                     move their data directories and databases away, and give all of them the same value",
+                    dir.display()
+                ));
+            }
             Some(Source::File { path, .. }) => path.display().to_string(),
             _ => "the backup".to_owned(),
         };
-        let dir = self.data_dir.clone().expect("the settings were validated");
         BackupError::OtherOrigin { input, dir }.into()
     }
 
@@ -155,8 +176,7 @@ impl<S: StateMachine> Builder<S> {
         id: NodeId,
         reported: Option<Origin>,
     ) -> Result<Option<Restore>, StartError> {
-        // With seeds, every other node, including a replacement of the first seed, gets a higher ID.
-        let is_founder = !self.bootstrap.is_empty() || (self.seeds.is_some() && id == NodeId(1));
+        let is_founder = self.is_founder(id);
         if self.backup.is_none() || !is_founder {
             self.record_origin(if is_founder { Some(Origin::default()) } else { reported }).await?;
             return Ok(None);
@@ -172,23 +192,28 @@ impl<S: StateMachine> Builder<S> {
             Some(Source::File { path, open, .. }) => {
                 let dir = self.data_dir.clone().expect("the settings were validated");
                 let name = Arc::clone(&application);
-                let file = match blocking(move || open(&path, &dir, &name)).await? {
-                    Err(error)
-                        if error.kind() == io::ErrorKind::NotFound && self.seeds.is_some() =>
-                    {
-                        let why =
-                            format!("{error}; this node is the first seed, so it needs the file");
-                        Err(io::Error::new(error.kind(), why))
-                    }
-                    opened => opened,
-                };
-                let file = file.map_err(BackupError::read)?;
-                Box::new(io::BufReader::new(file))
+                let opened = blocking(move || open(&path, &dir, &name)).await?;
+                self.buffered(opened)?
+            }
+            Some(Source::Pinned { path, checksum }) => {
+                let opened = blocking(move || checksum.open(&path)).await?;
+                self.buffered(opened)?
             }
         };
         let is_persistent = self.machine.durable_applied().is_some();
         let kind = StateKind::of(self.extension.is_some(), is_persistent);
         Ok(Some(Restore { backup, new_cluster: random()?, kind, application, origin }))
+    }
+
+    fn buffered(&self, opened: io::Result<File>) -> Result<Box<dyn ReadSeek>, BackupError> {
+        match opened {
+            Ok(file) => Ok(Box::new(io::BufReader::new(file))),
+            Err(error) if error.kind() == io::ErrorKind::NotFound && self.seeds.is_some() => {
+                let why = format!("{error}; this node is the first seed, so it needs the file");
+                Err(BackupError::read(io::Error::new(error.kind(), why)))
+            }
+            Err(error) => Err(BackupError::read(error)),
+        }
     }
 }
 

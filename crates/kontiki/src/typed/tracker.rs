@@ -111,6 +111,7 @@ pub(crate) fn configure<S: TypedMachine>(mut builder: Builder<S>) -> Builder<S> 
     let negotiation = &builder.machine.versions().negotiation;
     negotiation.send_modify(|it| it.me = builder.config.id);
     builder.extension = Some(Arc::new(Client::new(negotiation.subscribe(), None)));
+    builder.reads_recovery_variables = true;
     builder.on_identified =
         |machine, id| machine.versions().negotiation.send_modify(|it| it.me = id);
     builder.on_start = |raft| {

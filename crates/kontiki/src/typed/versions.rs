@@ -20,6 +20,7 @@ use super::{
     ExecuteError, FIRST_VERSION, Protocol,
     encoding::{self, Founder, invalid},
     initial::InitialState,
+    version_status::VersionStatus,
 };
 use crate::{
     FeatureLevels, ProposeError, SessionError, StateMachine,
@@ -137,6 +138,14 @@ impl Negotiation {
         self.offered = offered;
         self.levels = FeatureLevels::new(offered.into());
         self.levels.follow(Index::ZERO, self.members.iter().copied(), level);
+    }
+
+    pub(super) fn status(&self) -> VersionStatus {
+        let lagging = self.levels.require(self.levels.known()).err().map(|error| error.lagging);
+        VersionStatus {
+            version: self.levels.level().try_into().unwrap_or(u32::MAX),
+            waits_for: lagging.into_iter().flatten().map(|(member, _)| member).collect(),
+        }
     }
 
     pub(super) fn is_founder(&self) -> bool {

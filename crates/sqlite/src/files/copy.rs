@@ -56,6 +56,15 @@ impl TemporaryCopy {
 
 /// The export is a database file. `VACUUM INTO` would be smaller, but cannot run within a view.
 pub(crate) fn export(view: View, to: &mut dyn io::Write) -> io::Result<()> {
+    export_edited(view, to, |_| Ok(()))
+}
+
+/// Like [`export`], with the changes that `edit` makes to the copy.
+pub(crate) fn export_edited(
+    view: View,
+    to: &mut dyn io::Write,
+    edit: fn(&Connection) -> rusqlite::Result<()>,
+) -> io::Result<()> {
     let scan = view.begin_scan();
     let database = view.file();
     let free_min = database.space().map_or(0, space_to_keep);
@@ -68,6 +77,7 @@ pub(crate) fn export(view: View, to: &mut dyn io::Write) -> io::Result<()> {
         Ok(())
     })?;
     drop((view, scan)); // the write-ahead log can shrink again
+    with_large_stack(|| edit(&copy.connection).map_err(to_io))?;
     let is_verified = with_large_stack(|| verify(&copy.connection))?;
     let pages = is_verified.then(|| Pages::list(&copy.connection)).transpose()?;
     let closed = copy.close()?;

@@ -20,7 +20,7 @@ use super::{
     verify::verify,
 };
 use crate::{
-    MIGRATIONS, ROWS, Sqlite,
+    MIGRATIONS, ROWS, Sqlite, View,
     errors::{corruption, extended_code, is_deterministic, rejection, to_io},
     guard::{self, clock::Clock, foreign_keys},
     quoted, rowid_name,
@@ -99,6 +99,11 @@ fn drop_library_tables(db: &Connection) -> rusqlite::Result<()> {
     db.execute_batch(&format!(
         "PRAGMA secure_delete = on; DROP TABLE IF EXISTS {ROWS}; DROP TABLE IF EXISTS {MIGRATIONS}"
     ))
+}
+
+/// See [`Database::plain_exporter`](kontiki::db::Database::plain_exporter).
+pub(crate) fn write(view: View, to: &mut dyn io::Write) -> io::Result<()> {
+    copy::export_edited(view, to, drop_library_tables)
 }
 
 /// See [`Database::importer`](kontiki::db::Database::importer).

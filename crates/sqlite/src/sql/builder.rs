@@ -257,7 +257,9 @@ impl<E: Extension> Builder<E> {
         let opened = blocking(move || builder.open().map(|parts| (schema_of(&parts.0), parts)));
         let (stored, (machine, connect)) = opened.await??;
         // A restore repeats the scripts that have run since the backup.
-        let is_restore = stored.is_none() && matches!(initial, Initial::Restore(_));
+        let has_backup =
+            matches!(initial, Initial::Restore(_)) || kontiki::unstable::is_restore_requested();
+        let is_restore = stored.is_none() && has_backup;
         let quotes = if is_restore { Quotes::NamesOrStrings } else { Quotes::Names };
         let wait = match self.settings.find_mistake(stored, quotes).await? {
             Some(mistake) if mistake.is_in_syntax => return Err(mistake.into()),

@@ -10,6 +10,7 @@ pub mod join;
 pub mod lineage;
 pub mod open;
 pub mod owner;
+pub(crate) mod rebuild;
 pub mod record;
 pub mod report;
 pub mod reservation;

@@ -53,14 +53,16 @@ impl<S: StateMachine> Builder<S> {
         seeds: Option<Settings>,
     ) -> Result<(Network, IdentityRequest, String), StartError> {
         if let Some(mut custom) = self.transport.take() {
-            let (request, listen) = self.introduce(&mut *custom).await?;
+            let rebuilt = Box::pin(self.rebuild_if_due(None)).await?;
+            let (request, listen) = self.introduce(&mut *custom, rebuilt).await?;
             check_kind(&request, self.is_witness)?;
             return Ok((Network::Custom(custom), request, listen));
         }
         let mut tcp = self.configure_tcp(seeds.as_ref()).await?;
+        let rebuilt = Box::pin(self.rebuild_if_due(Some(&tcp))).await?;
         let (request, listen) = match seeds {
             Some(seeds) => self.ask_seeds(seeds, &mut tcp).await?,
-            None => self.introduce(&mut tcp).await?,
+            None => self.introduce(&mut tcp, rebuilt).await?,
         };
         check_kind(&request, self.is_witness)?;
         if let Err(source) = tcp.bind(&listen).await
@@ -75,10 +77,11 @@ impl<S: StateMachine> Builder<S> {
     }
 
     /// Determines the node's identity and listen address. Takes `&mut self` so that the future is
-    /// `Send` without requiring `Sync`.
+    /// `Send` without requiring `Sync`. `rebuilt` is the cluster ID of a directory that was rebuilt.
     async fn introduce(
         &mut self,
         transport: &mut dyn Transport,
+        rebuilt: Option<u64>,
     ) -> Result<(IdentityRequest, String), StartError> {
         if let Some(peers) = self.join.take() {
             return self.ask_to_join(transport, &peers).await;
@@ -92,7 +95,7 @@ impl<S: StateMachine> Builder<S> {
             write!(token, "\0{session_count_max}\0{answer_bytes_max}").unwrap_or_default();
         }
         let request = IdentityRequest {
-            cluster: cluster_hash(&genesis, &token),
+            cluster: rebuilt.unwrap_or_else(|| cluster_hash(&genesis, &token)),
             node: self.config.id,
             genesis,
             new_store: StoreId(random()?),

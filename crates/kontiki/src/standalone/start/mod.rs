@@ -7,9 +7,9 @@ mod identity;
 mod launch;
 mod threads;
 
-use std::{collections::BTreeSet, io, sync::Arc};
+use std::{collections::BTreeSet, env, io, sync::Arc};
 
-use kontiki_raft::{Config, Index, Membership, Recovered, Reporting, RestoreError};
+use kontiki_raft::{Config, Index, Membership, NodeId, Recovered, Reporting, RestoreError};
 use tracing::{Instrument, Span};
 
 use self::{context::OwnContext, disks::Disks, identity::Network, launch::Ready};
@@ -48,7 +48,8 @@ impl<S: StateMachine> Builder<S> {
     /// # Cancel safety
     ///
     /// Dropping the future aborts the startup and stops the node.
-    pub async fn start(self) -> Result<Raft<S>, StartError> {
+    pub async fn start(mut self) -> Result<Raft<S>, StartError> {
+        self.read_restore_variable()?;
         let span = self.group.as_deref().map_or_else(Span::none, group_span);
         let on_start = self.on_start;
         let restored_seeds = self.seeds.as_ref().filter(|_| self.backup.is_some());
@@ -72,6 +73,7 @@ impl<S: StateMachine> Builder<S> {
         let seeds = self.seed_settings()?;
         let voter_target = self.voter_target(seeds.as_ref())?;
         self.limit_exposure().await?;
+        self.read_rebuild_variable().await?;
         self.check_restore().await?;
         let apply_before = self.apply_limit()?;
         let keeps_identity = (self.join.is_some() || seeds.is_some()) && self.log_store.is_some();
@@ -84,6 +86,7 @@ impl<S: StateMachine> Builder<S> {
         let is_sole_founder = self.is_sole_founder(seeds.as_ref());
         let token_to_join = seeds.as_ref().map(|_| token);
         let (mut network, request, listen) = self.find_identity(seeds).await?;
+        self.forbid_founding(request.node).await?;
         let restore = self.take_restore(request.node, network.reported_origin()).await?;
         self.config.id = request.node;
         let clock = self.clock.take().unwrap_or_else(|| Arc::new(MonotonicClock::new()));
@@ -165,6 +168,12 @@ impl<S: StateMachine> Builder<S> {
         is_alone && !self.bootstraps_once
     }
 
+    /// Whether the node creates its cluster if it is empty. `id` is the one that it has found.
+    pub(super) fn is_founder(&self, id: NodeId) -> bool {
+        // With seeds, every other node, including a replacement of the first seed, gets a higher ID.
+        !self.bootstrap.is_empty() || (self.seeds.is_some() && id == NodeId(1))
+    }
+
     fn check_connections(&mut self) -> Result<(), StartError> {
         self.connector.check(self.socket.is_some(), self.transport.is_some()).map_err(setting)?;
         // Nothing is bound for streams, so the advertised address will do.
@@ -219,6 +228,12 @@ pub(super) async fn blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(run)
         .await
         .map_err(|panic| StartError::System(io::Error::other(panic)))
+}
+
+/// Returns the value of an environment variable, unless it is empty.
+pub(super) fn variable(name: &str) -> Option<String> {
+    let value = env::var_os(name).filter(|value| !value.is_empty())?;
+    Some(value.to_string_lossy().into_owned())
 }
 
 pub(crate) fn random() -> Result<u64, StartError> {

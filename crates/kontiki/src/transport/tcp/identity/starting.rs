@@ -110,6 +110,23 @@ impl ConfiguredTcp {
         Some(cause)
     }
 
+    /// Returns one of `peers` that is a member of `cluster`, and knows a leader.
+    pub(crate) async fn find_active_member<'a>(
+        &self,
+        peers: Vec<&'a str>,
+        cluster: u64,
+    ) -> Option<&'a str> {
+        let resolve = |peer: &&str| PeerAddresses::of(&self.hints.connector, peer);
+        let addresses: Vec<_> = peers.iter().map(resolve).collect();
+        let is_active = |report: &Report| {
+            matches!(report.state, State::Member { cluster: theirs, .. } if theirs == cluster)
+                && report.details.as_ref().is_some_and(|details| details.active.is_some())
+        };
+        let results = self.probe_all(&addresses).await;
+        let position = results.iter().position(|result| result.as_ref().is_ok_and(is_active))?;
+        Some(peers[position])
+    }
+
     async fn probe_all(&self, peers: &[Arc<PeerAddresses>]) -> Vec<Probed> {
         let mut probes = JoinSet::new();
         for (position, peer) in peers.iter().cloned().enumerate() {
