@@ -1,6 +1,6 @@
 //! The routes for operators.
 
-use std::{sync::Arc, time::Duration};
+use std::{io, sync::Arc, time::Duration};
 
 use axum::{
     Router,
@@ -11,17 +11,27 @@ use axum::{
 };
 use kontiki::{
     Raft, ReadError, StateMachine,
+    db::MaintenanceError,
     remote::{Admin, RequestOf},
 };
 use serde::Deserialize as _;
 use serde_json::{Value, json};
-use tokio::{sync::Semaphore, time::timeout};
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore},
+    task::spawn_blocking,
+    time::timeout,
+};
 
 use crate::{
-    Access, backup,
+    Access,
+    download::download,
     limits::{BodyReader, Budget},
     metrics,
-    wire::{self, ADMIN_PATH, Failure, LIVENESS_PATH, Refusal, Reply},
+    operator::{ComparisonReport, NodeReport, Target},
+    wire::{
+        self, ADMIN_PATH, BACKUP_PATH, COMPARE_PATH, EXPORT_PATH, Failure, LIVENESS_PATH,
+        REPAIR_PATH, Refusal, Reply, STATUS_PATH, VERSION_HEADER,
+    },
 };
 
 const BODY_BYTES_MAX: usize = 64 << 10;
@@ -30,8 +40,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Probes need no authorization, so they must not be able to fill the node's request queue.
 const PROBES_MAX: usize = 16;
 
-/// Returns the routes for operators. They can remove members and read all data, so give them their
-/// own token.
+/// Returns the routes for operators, which `kontiki admin` calls. They can remove members and read all
+/// data, so give them their own token.
 ///
 /// | Route | Response |
 /// | --- | --- |
@@ -39,14 +49,18 @@ const PROBES_MAX: usize = 16;
 /// | `GET /readyz` | 200 if it can serve a linearizable read. Needs no authorization |
 /// | `GET /metrics` | Prometheus gauges of its status, and of its database if it has one |
 /// | `GET /kontiki/overview` | The [`Overview`](kontiki::remote::Overview) |
+/// | `GET /kontiki/status` | The [`NodeReport`], which adds the node's position and version |
 /// | `GET /kontiki/safe-to-stop` | 200 if the cluster keeps serving without this node |
 /// | `POST /kontiki/admin` | The response to a message of a `Client<Admin, _>` |
 /// | `POST /kontiki/backup` | A [backup](Raft::backup) |
+/// | `POST /kontiki/export` | A [plain SQLite file](Raft::try_export_database), with its version in the header `Kontiki-Schema-Version` |
+/// | `POST /kontiki/compare` | The [`ComparisonReport`] of the members' databases |
+/// | `POST /kontiki/repair` | 200 once this node has [replaced its database](Raft::replace_database). The body has the `cluster` and the `id` of its status |
 ///
 /// The router has no fallback, so it can be merged or nested. `access` covers only these routes.
 ///
-/// A body may take 64 KiB. One backup runs at a time, includes all acknowledged writes, and is
-/// aborted if its caller stops reading for 60 seconds. A probe returns 503 if it fails or takes two
+/// A body may take 64 KiB. One backup or export runs at a time, includes all acknowledged writes, and
+/// is aborted if its caller stops reading for 60 seconds. A probe returns 503 if it fails or takes two
 /// seconds. A witness is ready once it knows a leader.
 pub fn admin_router<S: StateMachine>(raft: Raft<S>, access: Access) -> Router {
     routes(raft, access, None)
@@ -68,7 +82,7 @@ struct Api<S: StateMachine> {
     raft: Raft<S>,
     render: Option<RenderFn>,
     bodies: BodyReader,
-    backups: Budget,
+    downloads: Budget,
     liveness_probes: Semaphore,
     /// Separate, because these wait without a quorum, and the node is live nevertheless.
     readiness_probes: Semaphore,
@@ -79,13 +93,17 @@ fn routes<S: StateMachine>(raft: Raft<S>, access: Access, render: Option<RenderF
         raft,
         render,
         bodies: BodyReader::new(BODY_BYTES_MAX),
-        backups: Budget::new("backups", 1, 1),
+        downloads: Budget::new("backups or exports", 1, 1),
         liveness_probes: Semaphore::new(PROBES_MAX),
         readiness_probes: Semaphore::new(PROBES_MAX),
     };
     let routes = Router::new()
         .route(ADMIN_PATH, post(Api::<S>::call))
-        .route("/kontiki/backup", post(Api::<S>::backup))
+        .route(BACKUP_PATH, post(Api::<S>::backup))
+        .route(EXPORT_PATH, post(Api::<S>::export))
+        .route(COMPARE_PATH, post(Api::<S>::compare))
+        .route(REPAIR_PATH, post(Api::<S>::repair))
+        .route(STATUS_PATH, get(Api::<S>::status))
         .route("/kontiki/overview", get(Api::<S>::overview))
         .route("/kontiki/safe-to-stop", get(Api::<S>::safe_to_stop))
         .route("/metrics", get(Api::<S>::metrics));
@@ -123,12 +141,52 @@ impl<S: StateMachine> Api<S> {
         Err(Refusal::unavailable(format!("this node is not known to be safe to stop{cause}")))
     }
 
+    async fn status(State(api): State<Arc<Self>>) -> Reply {
+        wire::answered(&NodeReport::of(&api.raft).await.map_err(Refusal::unavailable)?)
+    }
+
     async fn backup(State(api): State<Arc<Self>>, version: Version) -> Reply {
+        let slot = api.reserve_download(version)?;
+        let write = async move |to| api.raft.backup(to).await.map(drop).map_err(io::Error::other);
+        download(slot, write).await
+    }
+
+    async fn export(State(api): State<Arc<Self>>, version: Version) -> Reply {
+        let slot = api.reserve_download(version)?;
+        let export = api.raft.try_export_database().await.map_err(refusal)?;
+        let schema = export.version();
+        let write = async move |mut to| spawn_blocking(move || export.write_to(&mut to)).await?;
+        let mut response = download(slot, write).await?;
+        response.headers_mut().insert(VERSION_HEADER, schema.into());
+        Ok(response)
+    }
+
+    fn reserve_download(&self, version: Version) -> Result<OwnedSemaphorePermit, Refusal> {
         if version < Version::HTTP_11 {
-            let reason = "HTTP/1.0 cannot report an incomplete backup; use HTTP/1.1";
+            let reason = "HTTP/1.0 cannot report an incomplete file; use HTTP/1.1";
             return Err(Refusal::rejected(StatusCode::HTTP_VERSION_NOT_SUPPORTED, reason));
         }
-        backup::download(api.raft.clone(), api.backups.reserve(0)?).await
+        self.downloads.reserve(0)
+    }
+
+    async fn compare(State(api): State<Arc<Self>>) -> Reply {
+        let comparison = api.raft.try_compare_databases().await.map_err(refusal)?;
+        wire::answered(&ComparisonReport::new(&comparison))
+    }
+
+    async fn repair(State(api): State<Arc<Self>>, request: Request) -> Reply {
+        let target = serde_json::from_slice(&api.bodies.read(request).await?);
+        let target: Target = target.map_err(Refusal::invalid)?;
+        let own = Target::of(&api.raft);
+        if target != own {
+            let reason = format!(
+                "the request has reached n{} of cluster {}; use the address of the member itself",
+                own.id, own.cluster
+            );
+            return Err(Refusal::rejected(StatusCode::CONFLICT, reason));
+        }
+        api.raft.try_replace_database().await.map_err(refusal)?;
+        wire::answered(&own)
     }
 
     async fn metrics(State(api): State<Arc<Self>>) -> Reply {
@@ -159,6 +217,15 @@ impl<S: StateMachine> Api<S> {
             return status.soft_state.leader.is_some(); // a witness serves no reads
         }
         !status.is_removed() && self.raft.read_barrier().await.is_ok()
+    }
+}
+
+fn refusal(error: MaintenanceError) -> Refusal {
+    match error {
+        MaintenanceError::NoDatabase | MaintenanceError::NoExport => {
+            Refusal::rejected(StatusCode::BAD_REQUEST, error)
+        }
+        _ => Refusal::unavailable(error),
     }
 }
 

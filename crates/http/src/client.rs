@@ -5,9 +5,10 @@ use std::{any::TypeId, fmt, net::IpAddr};
 use axum::{
     BoxError,
     body::Bytes,
-    http::{HeaderValue, Request, StatusCode, Uri, header, uri::Scheme},
+    http::{HeaderValue, Method, Request, Response, StatusCode, Uri, header, uri::Scheme},
 };
 use http_body_util::{BodyExt as _, Full, LengthLimitError, Limited};
+use hyper::body::Incoming;
 use hyper_util::{
     client::legacy,
     rt::{TokioExecutor, TokioTimer},
@@ -23,6 +24,7 @@ use serde::{Deserialize, de::IgnoredAny};
 use crate::{
     connector::Connector,
     limits::{HEADER_TIMEOUT, REQUEST_BYTES_MAX, too_large},
+    operator::NodeClient,
     wire::{self, ADMIN_PATH, CALL_PATH, Failure, JSON},
 };
 
@@ -112,6 +114,19 @@ impl ClientBuilder {
         }
         let connections = self.urls.iter().map(|url| self.connection(url, path));
         Ok(Client::new(connections.collect::<Result<Vec<_>, _>>()?))
+    }
+
+    /// Creates a client for each URL, for the [operator's](crate::operator) requests to that node.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first invalid setting.
+    pub fn nodes(self) -> Result<Vec<NodeClient>, BuildError> {
+        if self.urls.is_empty() {
+            return Err(BuildError::NoUrls);
+        }
+        let node = |url: &String| Ok(NodeClient::new(self.connection(url, ADMIN_PATH)?, url));
+        self.urls.iter().map(node).collect()
     }
 
     fn connection(&self, base: &str, path: &str) -> Result<Http, BuildError> {
@@ -239,15 +254,28 @@ fn rejected(reason: String) -> Received {
 }
 
 impl Http {
+    /// Sends a request to any `url` of this server.
+    pub(crate) async fn send(
+        &self,
+        method: Method,
+        url: Uri,
+        body: Vec<u8>,
+    ) -> Result<Response<Incoming>, legacy::Error> {
+        let mut request = Request::new(body.into());
+        *request.method_mut() = method;
+        *request.uri_mut() = url;
+        request.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(JSON));
+        if let Some(value) = &self.authorization {
+            request.headers_mut().insert(header::AUTHORIZATION, value.clone());
+        }
+        self.pool.request(request).await
+    }
+
     async fn post(&self, body: Vec<u8>, is_query: bool) -> Result<Received, BoxError> {
         if REQUEST_BYTES_MAX < body.len() {
             return Ok(rejected(too_large(REQUEST_BYTES_MAX)));
         }
-        let mut request = Request::post(&self.url).header(header::CONTENT_TYPE, JSON);
-        if let Some(value) = &self.authorization {
-            request = request.header(header::AUTHORIZATION, value);
-        }
-        let response = match self.pool.request(request.body(body.into())?).await {
+        let response = match self.send(Method::POST, self.url.clone(), body).await {
             // Nothing was sent, so the caller can be told that its command was not applied.
             Err(error) if error.is_connect() => {
                 let reason = format!("cannot connect to {}: {}", self.url, with_causes(&error));

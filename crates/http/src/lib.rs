@@ -1,7 +1,8 @@
 //! An HTTP API and client for a typed [`kontiki`] application, in memory or on a database.
 //!
 //! - [`router`] serves commands, queries and feeds.
-//! - [`admin_router`] serves health checks, metrics, administration and backups.
+//! - [`admin_router`] serves health checks, metrics, administration and backups. `kontiki admin` and
+//!   [`operator`] are its clients.
 //! - [`serve`] and [`serve_tls`] listen for either. You can also merge them into your own router.
 //! - [`trust_network`] allows plaintext beyond loopback.
 //! - [`serve_with_shutdown`] and [`serve_tls_with_shutdown`] also shut down gracefully.
@@ -24,11 +25,12 @@ mod access;
 mod address;
 mod admin;
 mod application;
-mod backup;
 mod client;
 mod connector;
+mod download;
 mod limits;
 mod metrics;
+pub mod operator;
 mod overflow;
 mod peers;
 mod platform;

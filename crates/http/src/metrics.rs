@@ -2,13 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use kontiki::{Status, Tolerance, db::DatabaseStatus};
+use kontiki::{Status, Tolerance, db::DatabaseStatus, health::Health};
 
 pub(crate) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 pub(crate) fn render(status: &Status, database: Option<&DatabaseStatus>) -> String {
     let id = status.identity.id;
-    let tolerance = match status.health.as_ref().map(|health| health.tolerance) {
+    let health = status.health.as_ref();
+    let tolerance = match health.map(|health| health.tolerance) {
         Some(Tolerance::Failures(count)) => count.to_string(),
         Some(Tolerance::Unavailable) => "-1".to_owned(),
         _ => "NaN".to_owned(),
@@ -25,9 +26,29 @@ pub(crate) fn render(status: &Status, database: Option<&DatabaseStatus>) -> Stri
         ("kontiki_has_conflict", flag(status.conflict.is_some())),
         ("kontiki_has_disputed_peer", flag(status.disputed_peer.is_some())),
         ("kontiki_tolerated_failures", tolerance),
+        ("kontiki_tolerated_failures_max", number(health.map(|health| health.full_tolerance))),
+        ("kontiki_is_degraded", flag(status.redundancy.is_degraded)),
+        ("kontiki_single_copy_entries", status.redundancy.single_copy_entries.to_string()),
     ];
     let database = database.map(|database| render_database(id.get(), database));
-    render_gauges(id.get(), &gauges) + &database.unwrap_or_default()
+    render_gauges(id.get(), &gauges) + &render_members(status) + &database.unwrap_or_default()
+}
+
+fn render_members(status: &Status) -> String {
+    const LIMITED_BY: &str = "kontiki_tolerance_limited_by";
+    const LAG: &str = "kontiki_follower_lag_entries";
+    let node = status.identity.id.get();
+    let mut lines = vec![format!("# TYPE {LIMITED_BY} gauge\n")];
+    if let Some((member, problem)) = status.health.as_ref().and_then(Health::limited_by) {
+        let labels = format!("member=\"{}\",problem=\"{}\"", member.get(), problem.name());
+        lines.push(format!("{LIMITED_BY}{{node=\"{node}\",{labels}}} 1\n"));
+    }
+    lines.push(format!("# TYPE {LAG} gauge\n"));
+    let members = status.membership.members.iter().map(|member| member.id);
+    lines.extend(members.filter(|peer| peer.get() != node).map(|peer| {
+        format!("{LAG}{{node=\"{node}\",peer=\"{}\"}} {}\n", peer.get(), number(status.lag(peer)))
+    }));
+    lines.concat()
 }
 
 fn render_database(node: u64, status: &DatabaseStatus) -> String {
@@ -61,6 +82,10 @@ fn render_gauges(node: u64, gauges: &[(&str, String)]) -> String {
         format!("# TYPE {name} gauge\n{name}{{node=\"{node}\"}} {value}\n")
     };
     gauges.iter().map(render).collect()
+}
+
+fn number(value: Option<impl ToString>) -> String {
+    value.map_or_else(|| "NaN".to_owned(), |value| value.to_string())
 }
 
 fn flag(is_set: bool) -> String {

@@ -10,11 +10,19 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 pub(crate) const CALL_PATH: &str = "/kontiki/call";
 pub(crate) const ADMIN_PATH: &str = "/kontiki/admin";
+pub(crate) const STATUS_PATH: &str = "/kontiki/status";
+pub(crate) const BACKUP_PATH: &str = "/kontiki/backup";
+pub(crate) const EXPORT_PATH: &str = "/kontiki/export";
+pub(crate) const COMPARE_PATH: &str = "/kontiki/compare";
+pub(crate) const REPAIR_PATH: &str = "/kontiki/repair";
 pub(crate) const LIVENESS_PATH: &str = "/livez";
 pub(crate) const PEER_PATH: &str = "/kontiki/peer";
 /// The protocol to which a peer upgrades its connection.
 pub(crate) const PEER_PROTOCOL: &str = "kontiki-peer";
 pub(crate) const JSON: &str = "application/json";
+pub(crate) const FILE: &str = "application/octet-stream";
+/// The schema version of an export.
+pub(crate) const VERSION_HEADER: &str = "kontiki-schema-version";
 
 /// The failures of [`kontiki::remote::Response`] that this crate creates, in their released format.
 #[derive(Debug, Serialize, Deserialize)]

@@ -1,4 +1,4 @@
-//! Streams a backup as a response whose body ends normally only if the backup is complete.
+//! Streams a backup or an export as a response whose body ends normally only if the file is complete.
 
 use std::io::{self, Write};
 
@@ -8,7 +8,6 @@ use axum::{
     response::IntoResponse as _,
 };
 use futures_util::{StreamExt as _, stream};
-use kontiki::{Raft, StateMachine};
 use tokio::{
     sync::{OwnedSemaphorePermit, mpsc},
     task::JoinHandle,
@@ -16,25 +15,31 @@ use tokio::{
 
 use crate::{
     limits::STALL_TIMEOUT,
-    wire::{Refusal, Reply},
+    wire::{FILE, Refusal, Reply},
 };
 
 const CHUNK_BYTES_MAX: usize = 256 << 10;
 const QUEUED_CHUNKS_MAX: usize = 2;
 
-pub(crate) async fn download<S: StateMachine>(raft: Raft<S>, slot: OwnedSemaphorePermit) -> Reply {
+/// Responds with the file that `write` produces.
+pub(crate) async fn download<F: Future<Output = io::Result<()>> + Send + 'static>(
+    slot: OwnedSemaphorePermit,
+    write: impl FnOnce(ChunkWriter) -> F + Send + 'static,
+) -> Reply {
     let (sender, chunks) = mpsc::channel(QUEUED_CHUNKS_MAX);
     // The body is not polled while the caller stalls, so only a task can time out and free the slot.
     let task = tokio::spawn(async move {
         let _slot = slot;
-        let result = copy(&raft, &sender).await;
-        result.inspect_err(|error| tracing::warn!(%error, "a backup download failed"))
+        let result = copy(write, &sender).await;
+        result.inspect_err(
+            |error| tracing::warn!(%error, "the download of a backup or an export failed"),
+        )
     });
     let mut body = Box::pin(stream::try_unfold(Download { chunks, task }, Download::next));
     // Most failures precede the first byte, and can still have a status code.
     let first = body.next().await.transpose().map_err(Refusal::unavailable)?;
     let body = Body::from_stream(stream::iter(first.map(Ok)).chain(body));
-    Ok(([(header::CONTENT_TYPE, "application/octet-stream")], body).into_response())
+    Ok(([(header::CONTENT_TYPE, FILE)], body).into_response())
 }
 
 struct Download {
@@ -52,10 +57,12 @@ impl Download {
     }
 }
 
-async fn copy<S: StateMachine>(raft: &Raft<S>, to: &mpsc::Sender<Bytes>) -> io::Result<()> {
+async fn copy<F: Future<Output = io::Result<()>>>(
+    write: impl FnOnce(ChunkWriter) -> F,
+    to: &mpsc::Sender<Bytes>,
+) -> io::Result<()> {
     let (sender, mut chunks) = mpsc::channel(QUEUED_CHUNKS_MAX);
-    let write =
-        async { raft.backup(ChunkWriter(sender)).await.map(drop).map_err(io::Error::other) };
+    let write = write(ChunkWriter(sender));
     let forward = async {
         while let Some(chunk) = chunks.recv().await {
             let sent = to.send_timeout(chunk, STALL_TIMEOUT).await;
@@ -66,8 +73,8 @@ async fn copy<S: StateMachine>(raft: &Raft<S>, to: &mpsc::Sender<Bytes>) -> io::
     tokio::try_join!(write, forward).map(drop)
 }
 
-/// Blocks the backup's own thread while the channel is full.
-struct ChunkWriter(mpsc::Sender<Bytes>);
+/// Blocks the thread that writes the file while the channel is full.
+pub(crate) struct ChunkWriter(mpsc::Sender<Bytes>);
 
 impl Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
