@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use clap::Command;
 
-const GROUPS: [(&str, &[&str]); 7] = [
+const GROUPS: [(&str, &[&str]); 8] = [
     ("Run a server", &["dev", "serve", "preflight", "health"]),
     ("Keys", &["put", "get", "del", "txn", "watch", "lease", "lock", "elect"]),
     (
@@ -24,6 +24,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ),
     ("Backup and migration", &["snapshot", "archive", "undo", "rebuild", "import", "make-mirror"]),
     ("Access control", &["auth", "user", "role"]),
+    ("Embedded clusters", &["admin"]),
     ("Testing", &["bench", "check", "sim", "labs"]),
     ("Other", &["completion", "version"]),
 ];

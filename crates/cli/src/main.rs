@@ -1,5 +1,6 @@
 //! The `kontiki` binary: the server, the client commands, the benchmark and the simulator.
 
+mod admin;
 mod archive_source;
 mod arguments;
 mod bench;
@@ -123,6 +124,7 @@ fn run(command: Command) -> Result<(), Failure> {
         Command::Sim(args) => sim::run(&args, &mut stdout),
         Command::Rebuild(args) => one_thread()?.block_on(rebuild::run(args, &mut stdout)),
         Command::Archive(args) => one_thread()?.block_on(args.run(&mut stdout)),
+        Command::Admin(args) => one_thread()?.block_on(args.run(&mut stdout)),
         Command::Bench(args) => {
             let report = one_thread()?.block_on(bench::run(*args))?;
             stdout.write_all(report.as_bytes())?;

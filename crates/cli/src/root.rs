@@ -8,7 +8,7 @@ use kontiki_server::proto::API_VERSION;
 #[cfg(feature = "sim")]
 use crate::simulator::{labs, sim};
 use crate::{
-    bench,
+    admin, bench,
     client::ClientArgs,
     commands::{self, ClientCommand, Etcdutl},
     completion, dev,
@@ -19,7 +19,8 @@ use crate::{
 };
 
 /// The commands that are omitted from the help of `etcdctl`.
-const NOT_IN_ETCDCTL: [&str; 11] = [
+const NOT_IN_ETCDCTL: [&str; 12] = [
+    "admin",
     "dev",
     "serve",
     "preflight",
@@ -72,6 +73,8 @@ pub(crate) enum Command {
     Rebuild(rebuild::RebuildArgs),
     /// List, verify, restore or manage a continuous backup
     Archive(Box<commands::archive::ArchiveArgs>),
+    /// Operate an application that embeds the Kontiki library
+    Admin(Box<admin::AdminArgs>),
     /// Print a shell completion script
     Completion(completion::CompletionArgs),
     /// Print the version and build commit

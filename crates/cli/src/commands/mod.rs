@@ -16,7 +16,7 @@ mod members;
 mod restore;
 mod safe_to_stop;
 mod session;
-mod snapshot;
+pub(crate) mod snapshot;
 mod status;
 mod top;
 mod txn;

@@ -2,12 +2,13 @@
 
 use std::{
     fs::{self, File, TryLockError},
-    io::{self, IsTerminal as _},
+    io::{self, IsTerminal as _, Read as _},
     os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _},
     path::{Path, PathBuf},
 };
 
 use clap::{Args, Subcommand};
+use kontiki::backup;
 use kontiki_server::{BackupError, BackupHash, BackupSummary, EtcdDirectory};
 
 use super::{
@@ -166,10 +167,12 @@ pub(super) fn to_failure(error: &BackupError) -> Failure {
         | BackupError::Read { path, .. }
             if is_something_else(path) =>
         {
-            Failure::new(format!(
-                "{} is not a backup file; create one with `kontiki snapshot save`",
-                path.display()
-            ))
+            let finding = if is_of_application(path) {
+                "is the backup of an application that embeds Kontiki; check it with `kontiki admin verify`"
+            } else {
+                "is not a backup file; create one with `kontiki snapshot save`"
+            };
+            Failure::new(format!("{} {finding}", path.display()))
         }
         // Scripts for etcd's tools match the first words.
         BackupError::Sum { .. } if Program::current() != Program::Kontiki => {
@@ -188,6 +191,18 @@ fn is_something_else(path: &Path) -> bool {
     };
     let is_readable = file.metadata().is_ok_and(|found| found.is_file());
     is_readable && ![0, 4096].into_iter().any(|page| is_there(page).unwrap_or(false))
+}
+
+/// Whether a file starts like a backup of the library, even if the rest is corrupt.
+fn is_of_application(path: &Path) -> bool {
+    const SAMPLE_BYTES: u64 = 64;
+    let Ok(file) = File::open(path) else { return false };
+    let has_sample = file.metadata().is_ok_and(|found| SAMPLE_BYTES <= found.len());
+    has_sample
+        && matches!(
+            backup::verify(file.take(SAMPLE_BYTES)),
+            Ok(_) | Err(backup::BackupError::Truncated)
+        )
 }
 
 /// Resolves the output path through symbolic links. Rejects special files such as devices, which
@@ -214,7 +229,7 @@ fn file_behind(path: &Path) -> Result<PathBuf, Failure> {
 }
 
 /// Returns the file that `path` names, and the temporary file to write first.
-pub(super) fn output_paths(path: &Path) -> Result<(PathBuf, PathBuf), Failure> {
+pub(crate) fn output_paths(path: &Path) -> Result<(PathBuf, PathBuf), Failure> {
     let file = file_behind(path)?;
     let mut part = file.clone().into_os_string();
     part.push(".part");
@@ -222,7 +237,7 @@ pub(super) fn output_paths(path: &Path) -> Result<(PathBuf, PathBuf), Failure> {
 }
 
 /// Creates or truncates a private file, unless another process is writing it.
-pub(super) fn create_exclusive(path: &Path) -> io::Result<File> {
+pub(crate) fn create_exclusive(path: &Path) -> io::Result<File> {
     let file = File::options()
         .read(true)
         .write(true)

@@ -29,8 +29,9 @@ use prost::Message;
 
 pub(crate) use answer::Answer;
 pub(crate) use endpoint::Health;
-pub(crate) use overview::{Observed, Overview};
+pub(crate) use overview::{Observed, Overview, draw as draw_columns};
 pub(crate) use status_error::StatusError;
+pub(crate) use table::draw as draw_table;
 pub(crate) use text::{member_name, quoted, size, visible};
 
 /// The name of an event's type.

@@ -20,6 +20,9 @@ const WIDTH: usize = 100;
 /// A longer name is abbreviated, to leave space for the last column.
 const NAME_WIDTH_MAX: usize = 22;
 
+/// The last column keeps this width even if the others leave less.
+const LAST_WIDTH_MIN: usize = 24;
+
 const GAP: &str = "  ";
 
 /// The responses of one member.
@@ -258,7 +261,7 @@ fn abbreviated(name: String) -> String {
 }
 
 /// Draws left-aligned columns. The last one wraps.
-fn draw<const N: usize>(
+pub(crate) fn draw<const N: usize>(
     out: &mut dyn Write,
     heading: [&str; N],
     rows: &[[String; N]],
@@ -274,7 +277,7 @@ fn draw<const N: usize>(
             start += GAP;
         }
         let indent = measure_text_width(&start);
-        for line in wrap(last, WIDTH.saturating_sub(indent)) {
+        for line in wrap(last, WIDTH.saturating_sub(indent).max(LAST_WIDTH_MIN)) {
             writeln!(out, "{start}{line}")?;
             start = " ".repeat(indent);
         }

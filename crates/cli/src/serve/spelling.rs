@@ -128,7 +128,8 @@ mod tests {
             ETCD_DISCOVERY_URL ETCD_ENV_ETCD_NAME ETCD1_NAME ETCD3_DATA_DIR POD_NAME SSL_CERT_FILE \
             ROOT_PASSWORD_FILE CHECK_KONTIKI_SETTINGS PATH _";
         let ours = "KONTIKI_ENDPOINTS KONTIKI_CACERT KONTIKI_CERT KONTIKI_KEY KONTIKI_APPLY_BEFORE \
-            KONTIKI_DATA KONTIKI_PAGE_DIR KONTIKI_SEED KONTIKI_MUTANT KONTIKI_CI_PORT";
+            KONTIKI_DATA KONTIKI_PAGE_DIR KONTIKI_SEED KONTIKI_MUTANT KONTIKI_CI_PORT \
+            KONTIKI_REBUILD KONTIKI_RESTORE KONTIKI_ADMIN_ENDPOINTS KONTIKI_ADMIN_TOKEN";
         for variable in [of_bitnami, of_etcd, of_scripts, ours].join(" ").split_whitespace() {
             assert_eq!(intended_variable(&command, variable), None, "{variable}");
         }

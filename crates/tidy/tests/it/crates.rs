@@ -27,7 +27,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "kontiki-server",
         ],
     ),
-    ("cli", &["kontiki-server", "kontiki-sim"]),
+    ("cli", &["kontiki", "kontiki-http", "kontiki-server", "kontiki-sim"]),
     ("test-support", &["kontiki-disk"]),
     ("tidy", &[]),
     ("bench/server", &["kontiki", "kontiki-test-support", "kontiki-tls"]),

@@ -63,6 +63,7 @@ const CLI_LAYERS: &[&str] = &[
     "bench",
     "simulator",
     "health",
+    "admin",
     "commands",
     "undo",
     "migration",
