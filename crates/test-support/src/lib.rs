@@ -23,7 +23,7 @@ mod wait;
 
 pub use disk::{DiskHooks, HookedDisk};
 pub use ports::{base_port, free_ports, wait_until_free};
-pub use process::{Process, Worker, example};
+pub use process::{Process, Worker, binary, example};
 pub use values::incompressible;
 #[cfg(feature = "wait")]
 pub use wait::eventually;

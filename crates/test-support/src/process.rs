@@ -6,7 +6,7 @@ use std::{
     ops::{Deref, DerefMut},
     path::PathBuf,
     process::{Child, ChildStdout, Command, Stdio},
-    sync::mpsc::Sender,
+    sync::{LazyLock, mpsc::Sender},
     thread,
 };
 
@@ -114,6 +114,15 @@ pub(crate) fn profile_dir() -> PathBuf {
     let test = env::current_exe().unwrap();
     let found = test.ancestors().find(|dir| dir.join(".cargo-lock").exists());
     found.expect("the test runs in Cargo's target directory").to_owned()
+}
+
+/// The binary under test: `E2E_KONTIKI` if that variable is set, otherwise the one Cargo built.
+pub fn binary() -> &'static str {
+    static BINARY: LazyLock<String> = LazyLock::new(|| {
+        let built = profile_dir().join("kontiki");
+        env::var("E2E_KONTIKI").unwrap_or_else(|_| built.display().to_string())
+    });
+    &BINARY
 }
 
 /// Returns a command that runs an example. Cargo builds the examples together with the tests.

@@ -7,7 +7,6 @@ use std::{
     fs::{self, File, OpenOptions},
     path::{Path, PathBuf},
     process::{Child, Command, ExitStatus, Output, Stdio},
-    sync::LazyLock,
     time::Duration,
 };
 
@@ -17,16 +16,8 @@ use tempfile::TempDir;
 use tonic::transport::Endpoint;
 
 pub use self::links::Links;
+pub use crate::binary;
 use crate::{Process, eventually, free_ports, process::profile_dir};
-
-/// The binary under test: `E2E_KONTIKI` if that variable is set, otherwise the one Cargo built.
-pub fn binary() -> &'static str {
-    static BINARY: LazyLock<String> = LazyLock::new(|| {
-        let built = profile_dir().join("kontiki");
-        std::env::var("E2E_KONTIKI").unwrap_or_else(|_| built.display().to_string())
-    });
-    &BINARY
-}
 
 /// The timeouts of `kontiki dev`. Failover takes well under the documented two seconds.
 const TIMEOUT_FLAGS: [&str; 2] = ["--heartbeat-interval=50", "--election-timeout=500"];
