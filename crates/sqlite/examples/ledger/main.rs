@@ -1,58 +1,82 @@
-//! A ledger that serves its clients and its peers on one port.
+//! A ledger that serves its clients, its peers and its operators on one port.
+//!
+//! Run `ledger DIR ADDRESS SEED...` in a directory with the files `cluster.secret` and `admin.token`.
+//! `kubernetes.yaml` deploys it, and sets these variables:
+//!
+//! - `LEDGER_LISTEN` is the address to listen on. It allows plaintext HTTP beyond loopback.
+//! - `LEDGER_LEAVE` makes a node that is not a seed leave its cluster at SIGTERM, and delete `DIR`.
 
-use std::{env, error::Error};
+mod accounts;
+mod transfer;
 
-use kontiki_http::Peers;
-use kontiki_http::axum::{Router, extract::Path, extract::State, http::StatusCode, routing::post};
-use kontiki_sqlite::{Db, Secret, sql};
+use std::{env, error::Error, fs, process::ExitCode, time::Duration};
+
+use kontiki_http::axum::{Router, routing::get, routing::post};
+use kontiki_http::{Access, Peers, admin_router, trust_network};
+use kontiki_sqlite::{Db, Secret};
+use tokio::time::{sleep, timeout};
 
 const MIGRATIONS: [&str; 2] =
     [include_str!("migrations/1_accounts.sql"), include_str!("migrations/2_transfers.sql")];
 
-#[derive(Debug, thiserror::Error)]
-enum TransferError {
-    #[error("unknown account, or insufficient funds")]
-    Declined,
-    #[error(transparent)]
-    Db(#[from] sql::Error),
-}
-
-async fn transfer(db: &Db, from: i64, to: i64, amount: u32) -> Result<i64, TransferError> {
-    db.transaction(move |tx| {
-        let add = "UPDATE accounts SET balance = balance + ? WHERE id = ? RETURNING balance";
-        let payer: Option<i64> = tx.query_optional(add, (-i64::from(amount), from))?;
-        let payee: Option<i64> = tx.query_optional(add, (amount, to))?;
-        let (Some(left @ 0..), Some(_)) = (payer, payee) else {
-            return Err(TransferError::Declined); // discards both updates
-        };
-        let record = "INSERT INTO transfers (payer, payee, amount) VALUES (?, ?, ?)";
-        tx.execute(record, (from, to, amount))?;
-        Ok(left)
-    })
-    .await
-}
-
-async fn handle(State(db): State<Db>, Path(path): Path<(i64, i64, u32)>) -> (StatusCode, String) {
-    match transfer(&db, path.0, path.1, path.2).await {
-        Ok(left) => (StatusCode::OK, left.to_string()),
-        Err(error @ TransferError::Declined) => (StatusCode::CONFLICT, error.to_string()),
-        Err(error) => (StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
-    }
-}
+/// With the pod's `preStop` delay, these two must fit into its grace period.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[tokio::main(flavor = "current_thread")]
-async fn main() -> Result<(), Box<dyn Error>> {
+async fn main() -> ExitCode {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    let Err(error) = run().await else { return ExitCode::SUCCESS };
+    tracing::error!("{}", kontiki::with_causes(&*error));
+    ExitCode::FAILURE
+}
+
+async fn run() -> Result<(), Box<dyn Error>> {
     let arguments: Vec<String> = env::args().skip(1).collect();
     let [dir, address, seeds @ ..] = &arguments[..] else {
         return Err("usage: ledger DIR ADDRESS SEED...".into());
     };
+    // The first process of a container ignores SIGTERM until it has a handler.
+    #[cfg(unix)]
+    let mut stop = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
+    #[cfg(windows)]
+    let mut stop = tokio::signal::windows::ctrl_c()?;
+
     let peers = Peers::with_secret(Secret::from_file("cluster.secret")?)?;
-    let port = peers.listen(address).await?;
+    let token = fs::read_to_string("admin.token");
+    let operators = Access::bearer(token.map_err(|error| format!("admin.token: {error}"))?);
+    let listen = env::var("LEDGER_LISTEN").map_or_else(|_| address.clone().into(), trust_network);
+    let port = peers.listen(listen).await?;
     let node = Db::builder(dir, address, seeds).migrations(MIGRATIONS);
-    let db = node.start_with(|node| node.streams(peers.streams())).await?;
-    let routes = Router::new().route("/transfer/{from}/{to}/{amount}", post(handle));
+    let db = tokio::select! {
+        db = node.start_with(|node| node.streams(peers.streams())) => db?,
+        _ = stop.recv() => return Ok(()),
+    };
+
+    let routes = Router::new()
+        .route("/accounts", get(accounts::list))
+        .route("/accounts/{id}", post(accounts::open))
+        .route("/transfer/{from}/{to}/{amount}", post(transfer::handle))
+        .with_state(db.clone())
+        .merge(admin_router(db.raft().clone(), operators));
+    let signal = async { stop.recv().await.unwrap_or_default() };
     tokio::select! {
-        () = port.serve(routes.with_state(db.clone())) => Ok(()),
-        error = db.stopped() => Err(error.into()),
+        () = port.serve_with_shutdown(routes, signal, DRAIN_TIMEOUT) => {}
+        error = db.stopped() => return Err(error.into()),
+    }
+
+    let leaves = env::var_os("LEDGER_LEAVE").is_some() && !seeds.contains(address);
+    if leaves && timeout(LEAVE_TIMEOUT, leave(&db)).await.is_ok() {
+        // A removed node can join again only with an empty directory.
+        return Ok(fs::remove_dir_all(dir)?);
+    }
+    Ok(db.shutdown().await?)
+}
+
+/// A refusal can end, as when another member is restarting.
+async fn leave(db: &Db) {
+    while let Err(error) = db.leave().await {
+        tracing::warn!(%error, "the node has not left yet");
+        sleep(Duration::from_secs(1)).await;
     }
 }

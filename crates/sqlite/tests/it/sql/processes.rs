@@ -137,10 +137,12 @@ fn download(url: &str, to: &Path) -> Vec<String> {
 
 #[tokio::test]
 async fn the_service_of_the_guide_runs_on_three_nodes() {
-    let (_, code) = include_str!("../../../examples/ledger/main.rs").split_once("\n\n").unwrap();
+    let (_, code) =
+        include_str!("../../../examples/ledger/transfer.rs").split_once("\n\n").unwrap();
     assert!(fs::read_to_string("../../docs/library/sql.md").unwrap().contains(code));
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("cluster.secret"), "0123456789abcdef".repeat(4)).unwrap();
+    fs::write(dir.path().join("admin.token"), "token").unwrap();
     let seeds: Vec<_> = free_ports(3).iter().map(|port| format!("127.0.0.1:{port}")).collect();
     let start = |at: usize| {
         Process::start(
