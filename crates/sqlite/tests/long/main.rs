@@ -7,6 +7,8 @@
 #[expect(dead_code, reason = "the `it` target uses the rest")]
 mod app;
 mod apply_before;
+#[cfg(unix)]
+mod ledger;
 mod limits;
 mod shell;
 mod simulated;

@@ -1,0 +1,69 @@
+//! Three nodes scale to six and back under load.
+
+use super::{
+    cluster::{Cluster, OTHERS, SEEDS, until},
+    load::Load,
+};
+
+#[test]
+fn scaling_down_by_sigterm_keeps_the_quorum_and_its_tolerance() {
+    let mut cluster = Cluster::new();
+    let load = Load::start(&cluster);
+    cluster.start(&OTHERS);
+    cluster.settle(&SEEDS, &OTHERS);
+    load.verify(&cluster);
+    let ids = OTHERS.map(|node| cluster.id(node));
+
+    cluster.terminate(&OTHERS);
+    load.verify(&cluster);
+    cluster.terminate(&[0]);
+    load.verify(&cluster);
+
+    cluster.start(&[0]);
+    cluster.start(&OTHERS);
+    cluster.settle(&SEEDS, &OTHERS);
+    load.verify(&cluster);
+    assert_eq!(OTHERS.map(|node| cluster.id(node)), ids);
+}
+
+#[test]
+fn scaling_down_with_leave_keeps_the_quorum_even_if_the_leader_leaves() {
+    let mut cluster = Cluster::new();
+    let load = Load::start(&cluster);
+    cluster.set("LEDGER_LEAVE=1");
+    cluster.start(&OTHERS);
+    cluster.settle(&SEEDS, &OTHERS);
+    load.verify(&cluster);
+
+    // A vote passes to one of the nodes that will leave, and the seed returns as a learner.
+    let removed = cluster.id(0);
+    cluster.destroy(&[0]);
+    cluster.admin(&format!("members remove {removed}"));
+    let voter = cluster.promoted(&OTHERS);
+    cluster.start(&[0]);
+    let learners = Vec::from_iter([0, 3, 4, 5].into_iter().filter(|&node| node != voter));
+    cluster.settle(&[1, 2, voter], &learners);
+    let transfer = format!("transfer {}", cluster.id(voter));
+    until("the transfer", || cluster.try_admin(&transfer).status.success().then_some(()));
+
+    cluster.terminate(&OTHERS);
+    cluster.settle(&SEEDS, &[]);
+    load.verify(&cluster);
+
+    // A node that has left joins again. A seed stays a member, whatever its variables.
+    let seed = cluster.id(0);
+    cluster.terminate(&[0]);
+    cluster.start(&[0, voter]);
+    cluster.settle(&SEEDS, &[voter]);
+    load.verify(&cluster);
+    assert_eq!(cluster.id(0), seed);
+}
+
+#[test]
+fn a_node_that_waits_for_its_seeds_stops_at_sigterm() {
+    let mut cluster = Cluster::new();
+    cluster.terminate(&SEEDS);
+    cluster.start(&[3]);
+    cluster.wait_for_log(3, "cannot reach the seed");
+    cluster.terminate(&[3]);
+}
