@@ -18,6 +18,7 @@ guides! {
     #[cfg(not(doctest))] // needs `kontiki-http`, which runs its doctests
     http_api: "http-api.md",
     identity: "identity.md",
+    kubernetes: "kubernetes.md",
     membership: "membership.md",
     monitoring: "monitoring.md",
     multiple_groups: "multiple-groups.md",

@@ -22,6 +22,8 @@ class Resolver:
     def __init__(self) -> None:
         # While this is set, a cached record outlives its pod.
         self.is_caching = False
+        # While this names a namespace, its pods' names also resolve without it, as through a search domain.
+        self.search: str | None = None
         self.records: dict[str, str] = {}
         HOSTS.touch()
         HOSTS.chmod(0o644)
@@ -34,6 +36,8 @@ class Resolver:
             for service, endpoint in view.endpoints()
             if "hostname" in endpoint
         }
+        if self.search:
+            current |= {name.removesuffix(f".{self.search}.svc"): address for name, address in current.items()}
         self.records = current | self.records if self.is_caching else current
         with HOSTS.open("r+") as file:
             file.write("".join(f"{address} {name}\n" for name, address in sorted(self.records.items())).ljust(4000))

@@ -188,12 +188,15 @@ class ControlPlane:
     def helm(self, *arguments: str | Path) -> str:
         return run("helm", f"--namespace={self.namespace}", *arguments)
 
+    def add_node(self, name: str) -> None:
+        status = {"capacity": {"cpu": "8", "memory": "16Gi", "pods": "20"}}
+        metadata = {"name": name, "labels": {"kubernetes.io/hostname": name}}
+        self.call("POST", "/api/v1/nodes", {"metadata": metadata, "status": status})
+
     def create_objects(self) -> None:
         self.add_namespace(NAMESPACE)
-        for name in (f"node-{number}" for number in range(5)):
-            status = {"capacity": {"cpu": "8", "memory": "16Gi", "pods": "20"}}
-            metadata = {"name": name, "labels": {"kubernetes.io/hostname": name}}
-            self.call("POST", "/api/v1/nodes", {"metadata": metadata, "status": status})
+        for number in range(5):
+            self.add_node(f"node-{number}")
         run("kubectl", "wait", "--for=condition=Established", "--timeout=300s", "crd", "--all")
 
     def is_ready(self) -> bool:

@@ -37,6 +37,7 @@ from control_plane import (
 IMAGE = WORK / "image"
 RELEASED_IMAGE = WORK / "released-image"
 RELEASED_TAG = "0.1.5"
+LEDGER_IMAGE = WORK / "ledger-image"
 # An image with this tag cannot be pulled.
 MISSING_TAG = "missing"
 # The stand-in has no cgroups. It treats a container with this memory limit as killed at each start.
@@ -64,6 +65,16 @@ def image_config(bundle: Path) -> Json:
     return blob(blob(manifest)["config"])["config"]
 
 
+def bundle_of(image: str) -> Path:
+    if "/ledger:" in image:
+        return LEDGER_IMAGE
+    return RELEASED_IMAGE if image.endswith(f":{RELEASED_TAG}") else IMAGE
+
+
+def expand(text: str, env: dict[str, str]) -> str:
+    return re.sub(r"\$\((\w+)\)", lambda found: env[found[1]], text)
+
+
 class Container:
     def __init__(self, pod: Pod, spec: Json) -> None:
         self.pod, self.spec = pod, spec
@@ -75,12 +86,13 @@ class Container:
         self.is_killed = False
         self.is_out_of_memory = spec.get("resources", {}).get("limits", {}).get("memory") == FATAL_MEMORY_LIMIT
         self.state: Json = {"waiting": {"reason": "ContainerCreating"}}
-        bundle = RELEASED_IMAGE if spec["image"].endswith(f":{RELEASED_TAG}") else IMAGE
+        bundle = bundle_of(spec["image"])
         image = image_config(bundle)
-        default_arguments = [] if "command" in spec else image["Cmd"]
-        self.command = spec.get("command", image["Entrypoint"]) + spec.get("args", default_arguments)
-        assert self.command[:1] == image["Entrypoint"], f"{self.command} bypasses the image's entry point"
+        default_arguments = [] if "command" in spec else image.get("Cmd", [])
         self.env = self.environment(image)
+        command = spec.get("command", image["Entrypoint"]) + spec.get("args", default_arguments)
+        self.command = [expand(word, self.env) for word in command]
+        assert self.command[:1] == image["Entrypoint"], f"{self.command} bypasses the image's entry point"
         self.create_root(bundle / "rootfs")
 
     def environment(self, image: Json) -> dict[str, str]:
@@ -89,10 +101,12 @@ class Container:
         for source in self.spec.get("envFrom", []):
             env |= read_secret(self.pod.plane, source["secretRef"]["name"]) or {}
         for entry in self.spec.get("env", []):
-            if "valueFrom" in entry:
+            if reference := entry.get("valueFrom", {}).get("secretKeyRef"):
+                env[entry["name"]] = (read_secret(self.pod.plane, reference["name"]) or {})[reference["key"]]
+            elif "valueFrom" in entry:
                 env[entry["name"]] = self.pod.metadata[entry["valueFrom"]["fieldRef"]["fieldPath"].split(".")[1]]
             else:
-                env[entry["name"]] = re.sub(r"\$\((\w+)\)", lambda found: env[found[1]], entry["value"])
+                env[entry["name"]] = expand(entry["value"], env)
         return env
 
     def create_root(self, rootfs: Path) -> None:
@@ -221,7 +235,10 @@ class Container:
         """A container that outlasts its grace period fails the test, instead of being killed."""
         assert self.process
         deadline = time.monotonic() + self.pod.spec["terminationGracePeriodSeconds"]
-        if hook := self.spec.get("lifecycle", {}).get("preStop"):
+        hook = self.spec.get("lifecycle", {}).get("preStop", {})
+        if "sleep" in hook:
+            time.sleep(hook["sleep"]["seconds"])
+        elif hook:
             self.spawn(self.exec_command(hook["exec"]["command"])).wait(deadline - time.monotonic())
         self.send(signal.SIGTERM)
         self.process.wait(deadline - time.monotonic())

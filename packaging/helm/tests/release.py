@@ -17,6 +17,7 @@ from client import Client, Load
 from control_plane import (
     ROOT,
     WORK,
+    ApiError,
     ControlPlane,
     Json,
     in_background,
@@ -145,6 +146,17 @@ class Release:
         gap = self.load.verify()
         say(f"  {count} voters, {len(self.load.acknowledged)} acknowledged writes intact, longest gap {gap:.1f} s")
         return gap
+
+    def evicts(self, ordinal: int) -> bool:
+        """Requests an eviction, and returns whether the disruption budget has allowed it."""
+        name = self.pod(ordinal).name
+        eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": name}}
+        try:
+            self.plane.call("POST", self.plane.path_of(f"pods/{name}/eviction"), eviction)
+        except ApiError as error:
+            assert error.status == 429, error
+            return False
+        return True
 
     def lose_volumes(self, *ordinals: int) -> None:
         """Kills the pods at once, deletes them and their claims, and waits for the new pods."""

@@ -16,13 +16,13 @@ from control_plane import (
     NAMESPACE,
     ROOT,
     WORK,
-    ApiError,
     ControlPlane,
     Json,
     issue_ca,
     run,
     until,
 )
+from embedded import embedded
 from identity import aliases, copied, neighbors, parent_chart
 from kubelet import Kubelet, prepare_host
 from options import extras, security, single
@@ -166,20 +166,9 @@ def install(release: Release) -> None:
 
 def evict(release: Release) -> None:
     say("the disruption budget allows one eviction at a time")
-
-    def evicts(ordinal: int) -> bool:
-        name = release.pod(ordinal).name
-        eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": name}}
-        try:
-            release.plane.call("POST", release.plane.path_of(f"pods/{name}/eviction"), eviction)
-        except ApiError as error:
-            assert error.status == 429, error
-            return False
-        return True
-
     old, ids = release.pod(0), release.ids()
-    until("an eviction", lambda: evicts(0))
-    assert not evicts(1)
+    until("an eviction", lambda: release.evicts(0))
+    assert not release.evicts(1)
     until("a new pod", lambda: release.pod(0) is not old)
     release.settle(3)
     assert release.ids() == ids
@@ -460,7 +449,7 @@ def witness(kubelet: Kubelet) -> None:
 def main() -> None:
     every = [rendering, hooks, access, lifecycle, templated, defaults, witness, neighbors, copied, aliases]
     every += [bad_installs, bad_upgrades, slow_pull, gated_rollback, gated_witness, rescaled]
-    every += [dead_node, security, single, extras]
+    every += [dead_node, security, single, extras, embedded]
     tests = {test.__name__: test for test in every}
     chosen = [tests[name] for name in sys.argv[1:] or tests]
     try:
