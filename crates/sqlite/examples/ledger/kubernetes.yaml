@@ -102,7 +102,7 @@ spec:
             - {name: LEDGER_LEAVE, value: "1"}
             # Without a writable directory, SQLite keeps large sorts in memory.
             - {name: SQLITE_TMPDIR, value: /var/lib/ledger}
-            # For `kubectl exec POD -- kontiki admin`. Pass `--endpoints` to ask several pods.
+            # For `kubectl exec POD -- kontiki admin`.
             - {name: KONTIKI_ADMIN_ENDPOINTS, value: "127.0.0.1:8000"}
             - name: KONTIKI_ADMIN_TOKEN
               valueFrom: {secretKeyRef: {name: ledger, key: admin.token}}
