@@ -66,6 +66,7 @@ spec:
     metadata:
       labels: {app.kubernetes.io/name: ledger}
     spec:
+      # Covers the `preStop` delay, ten seconds for open requests, and LEDGER_LEAVE_SECONDS.
       terminationGracePeriodSeconds: 90
       automountServiceAccountToken: false
       # No two voters may share a node. The rule covers all pods, so six replicas need six nodes.
@@ -99,7 +100,7 @@ spec:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - {name: LEDGER_LISTEN, value: "0.0.0.0:8000"}
-            - {name: LEDGER_LEAVE, value: "1"}
+            - {name: LEDGER_LEAVE_SECONDS, value: "60"}
             # Without a writable directory, SQLite keeps large sorts in memory.
             - {name: SQLITE_TMPDIR, value: /var/lib/ledger}
             # For `kubectl exec POD -- kontiki admin`.

@@ -4,7 +4,8 @@
 //! `kubernetes.yaml` deploys it, and sets these variables:
 //!
 //! - `LEDGER_LISTEN` is the address to listen on. It allows plaintext HTTP beyond loopback.
-//! - `LEDGER_LEAVE` makes a node that is not a seed leave its cluster at SIGTERM, and delete `DIR`.
+//! - `LEDGER_LEAVE_SECONDS` makes a node that is not a seed leave its cluster at SIGTERM, and delete
+//!   `DIR`. If it has not left after that time, it stops and keeps its data.
 
 mod accounts;
 mod transfer;
@@ -19,9 +20,7 @@ use tokio::time::{sleep, timeout};
 const MIGRATIONS: [&str; 2] =
     [include_str!("migrations/1_accounts.sql"), include_str!("migrations/2_transfers.sql")];
 
-/// With the pod's `preStop` delay, these two must fit into its grace period.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
@@ -36,6 +35,8 @@ async fn run() -> Result<(), Box<dyn Error>> {
     let [dir, address, seeds @ ..] = &arguments[..] else {
         return Err("usage: ledger DIR ADDRESS SEED...".into());
     };
+    let leave_seconds = env::var("LEDGER_LEAVE_SECONDS").ok().map(|text| text.parse()).transpose();
+    let leave_seconds = leave_seconds.map_err(|error| format!("LEDGER_LEAVE_SECONDS: {error}"))?;
     // The first process of a container ignores SIGTERM until it has a handler.
     #[cfg(unix)]
     let mut stop = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
@@ -65,8 +66,10 @@ async fn run() -> Result<(), Box<dyn Error>> {
         error = db.stopped() => return Err(error.into()),
     }
 
-    let leaves = env::var_os("LEDGER_LEAVE").is_some() && !seeds.contains(address);
-    if leaves && timeout(LEAVE_TIMEOUT, leave(&db)).await.is_ok() {
+    if let Some(seconds) = leave_seconds
+        && !seeds.contains(address)
+        && timeout(Duration::from_secs(seconds), leave(&db)).await.is_ok()
+    {
         // A removed node can join again only with an empty directory.
         return Ok(fs::remove_dir_all(dir)?);
     }

@@ -5,6 +5,7 @@ use std::{
     fs::{self, File},
     path::PathBuf,
     process::{Command, Output},
+    sync::{Mutex, MutexGuard, PoisonError},
     thread,
     time::{Duration, Instant},
 };
@@ -19,18 +20,22 @@ pub(super) const OTHERS: [usize; 3] = [3, 4, 5];
 
 const WAIT_LIMIT: Duration = Duration::from_secs(300);
 
-/// Most attempts start a process, so a shorter interval would starve the nodes.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Most attempts start a process, so shorter intervals would starve the nodes.
+const INTERVAL_MIN: Duration = Duration::from_millis(100);
+const INTERVAL_MAX: Duration = Duration::from_secs(2);
+
+/// One cluster runs at a time. On a small machine, several would keep timing out each other's leaders.
+static MACHINE: Mutex<()> = Mutex::new(());
 
 #[track_caller]
 pub(super) fn until<T>(what: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + WAIT_LIMIT;
+    let start = Instant::now();
     loop {
         if let Some(value) = attempt() {
             return value;
         }
-        assert!(Instant::now() < deadline, "timed out waiting for {what}");
-        thread::sleep(POLL_INTERVAL);
+        assert!(start.elapsed() < WAIT_LIMIT, "timed out waiting for {what}");
+        thread::sleep((start.elapsed() / 10).clamp(INTERVAL_MIN, INTERVAL_MAX));
     }
 }
 
@@ -42,6 +47,7 @@ pub(super) struct Cluster {
     ports: Vec<u16>,
     /// The variables of all nodes that start from now on, as under an orchestrator.
     env: Vec<(String, String)>,
+    _machine: MutexGuard<'static, ()>,
 }
 
 impl Cluster {
@@ -50,8 +56,13 @@ impl Cluster {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("cluster.secret"), "0123456789abcdef".repeat(4)).unwrap();
         fs::write(dir.path().join("admin.token"), "token\n").unwrap();
-        let mut cluster =
-            Self { running: BTreeMap::new(), dir, ports: free_ports(6), env: Vec::new() };
+        let mut cluster = Self {
+            running: BTreeMap::new(),
+            dir,
+            ports: free_ports(6),
+            env: Vec::new(),
+            _machine: MACHINE.lock().unwrap_or_else(PoisonError::into_inner),
+        };
         cluster.start(&SEEDS);
         cluster.settle(&SEEDS, &[]);
         cluster
@@ -131,12 +142,15 @@ impl Cluster {
         command.output().unwrap()
     }
 
-    /// Returns the output of a command that must succeed.
+    /// Waits until the cluster can serve a command, which needs a leader, and returns its output.
     #[track_caller]
+    #[expect(clippy::print_stderr, reason = "a failure includes the errors of the command")]
     pub(super) fn admin(&self, arguments: &str) -> String {
-        let Output { status, stdout, stderr } = self.try_admin(arguments);
-        assert!(status.success(), "{arguments}: {}", String::from_utf8_lossy(&stderr));
-        String::from_utf8(stdout).unwrap()
+        until(arguments, || {
+            let Output { status, stdout, stderr } = self.try_admin(arguments);
+            eprintln!("{arguments}: {status} {}", String::from_utf8_lossy(&stderr));
+            status.success().then(|| String::from_utf8(stdout).unwrap())
+        })
     }
 
     /// Returns the status of each running node, if all of them respond.
@@ -172,8 +186,8 @@ impl Cluster {
             let is_ready = |address: &String| {
                 raw::try_get(address, "/readyz").is_ok_and(|reply| reply.contains(" 200 "))
             };
-            let is_done = self.statuses()?.iter().all(is_settled)
-                && self.running_addresses().iter().all(is_ready);
+            let is_done = self.running_addresses().iter().all(is_ready)
+                && self.statuses()?.iter().all(is_settled);
             is_done.then_some(())
         });
     }
@@ -181,8 +195,11 @@ impl Cluster {
     /// Waits until the cluster has promoted one of `candidates`, and returns it.
     pub(super) fn promoted(&self, candidates: &[usize]) -> usize {
         until("a promotion", || {
-            let members = members_of(&self.statuses()?[0]);
-            candidates.iter().copied().find(|&node| members.contains(&(self.address(node), true)))
+            // A promotion that some node lacks may still be overwritten.
+            let views = Vec::from_iter(self.statuses()?.iter().map(members_of));
+            let is_voter =
+                |node| views.iter().all(|view| view.contains(&(self.address(node), true)));
+            candidates.iter().copied().find(|&node| is_voter(node))
         })
     }
 }

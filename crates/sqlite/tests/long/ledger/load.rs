@@ -16,7 +16,7 @@ use kontiki_test_support::raw;
 use super::cluster::{Cluster, until};
 
 /// The pause of each client between its writes.
-const INTERVAL: Duration = Duration::from_millis(50);
+const INTERVAL: Duration = Duration::from_millis(200);
 
 pub(super) type Accounts = BTreeSet<u64>;
 

@@ -48,9 +48,8 @@ fn a_wrong_copy_is_found_and_repaired() {
         cluster.start(&[2]);
         cluster.settle(&SEEDS, &[]);
     };
-    // A slow member may be missing from a comparison.
     let wait_until_equal = |cluster: &Cluster| {
-        until("equal copies", || cluster.try_admin("compare").status.success().then_some(()));
+        cluster.admin("compare");
         assert!(!accounts_at(&cluster.address(2)).contains(&7));
     };
 
@@ -60,6 +59,7 @@ fn a_wrong_copy_is_found_and_repaired() {
     assert!(file.with_extension("sqlite.outvoted").exists());
 
     corrupt(&mut cluster);
+    // A slow member may be missing from a comparison.
     until("the difference", || {
         let output = cluster.try_admin("compare");
         assert_eq!(output.status.code(), Some(1));
@@ -68,8 +68,7 @@ fn a_wrong_copy_is_found_and_repaired() {
         text.lines().any(is_found).then_some(())
     });
     assert!(accounts_at(&cluster.address(2)).contains(&7));
-    let repair = format!("repair {wrong}");
-    until("the repair", || cluster.try_admin(&repair).status.success().then_some(()));
+    cluster.admin(&format!("repair {wrong}"));
     wait_until_equal(&cluster);
     assert_has(&cluster, &accounts);
 }

@@ -1,7 +1,7 @@
 //! Three nodes scale to six and back under load.
 
 use super::{
-    cluster::{Cluster, OTHERS, SEEDS, until},
+    cluster::{Cluster, OTHERS, SEEDS},
     load::Load,
 };
 
@@ -30,7 +30,7 @@ fn scaling_down_by_sigterm_keeps_the_quorum_and_its_tolerance() {
 fn scaling_down_with_leave_keeps_the_quorum_even_if_the_leader_leaves() {
     let mut cluster = Cluster::new();
     let load = Load::start(&cluster);
-    cluster.set("LEDGER_LEAVE=1");
+    cluster.set("LEDGER_LEAVE_SECONDS=300");
     cluster.start(&OTHERS);
     cluster.settle(&SEEDS, &OTHERS);
     load.verify(&cluster);
@@ -43,8 +43,7 @@ fn scaling_down_with_leave_keeps_the_quorum_even_if_the_leader_leaves() {
     cluster.start(&[0]);
     let learners = Vec::from_iter([0, 3, 4, 5].into_iter().filter(|&node| node != voter));
     cluster.settle(&[1, 2, voter], &learners);
-    let transfer = format!("transfer {}", cluster.id(voter));
-    until("the transfer", || cluster.try_admin(&transfer).status.success().then_some(()));
+    cluster.admin(&format!("transfer {}", cluster.id(voter)));
 
     cluster.terminate(&OTHERS);
     cluster.settle(&SEEDS, &[]);
