@@ -1,13 +1,11 @@
 //! Nodes with a custom log, with and without a data directory.
 
-use std::sync::{Arc, Mutex};
-
 use kontiki::{
     Builder, Bytes, Change, ChangeSet, ChannelTransport, Compaction, IdentityRequest, LogFailure,
     LogStore, OpenedLog, Raft, storage::MemoryLog, testing::Cluster,
 };
 
-use crate::support::{List, WAIT_LIMIT, quick};
+use crate::support::{List, WAIT_LIMIT, log::Log, quick};
 
 /// Implements only the required method.
 #[derive(Clone, Debug, Default)]
@@ -69,27 +67,12 @@ async fn a_memory_log_is_purged_without_a_data_directory() {
     assert_eq!(cluster.node(1).read(|list| list.0.len()).await.unwrap(), 10);
 }
 
-#[derive(Default)]
-struct Output(Mutex<Vec<u8>>);
-
-impl std::io::Write for &Output {
-    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-        self.0.lock().unwrap().write(bytes)
-    }
-
-    fn flush(&mut self) -> std::io::Result<()> {
-        Ok(())
-    }
-}
-
 /// Snapshots in memory would lose the state of a durable log, so the log is never purged.
 #[tokio::test]
 async fn a_log_without_snapshot_storage_causes_a_warning() {
-    let output = Arc::<Output>::default();
-    let subscriber = tracing_subscriber::fmt().with_writer(Arc::clone(&output)).finish();
-    let _guard = tracing::subscriber::set_default(subscriber);
+    let log = Log::capture();
     alone().log_store(MinimalLog::default()).start().await.unwrap();
-    let output = String::from_utf8(output.0.lock().unwrap().clone()).unwrap();
+    let output = log.to_string();
     assert!(output.contains("WARN") && output.contains("grow without bound"), "{output}");
 }
 

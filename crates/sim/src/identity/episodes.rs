@@ -27,6 +27,7 @@ impl World {
                 listed: listed.clone(),
                 family: 0,
                 is_rebuilt: false,
+                voters: None,
             });
             let token = if site == 1 && self.draws.percent(25) { "other" } else { "" };
             self.sites[site].hosts =
@@ -73,6 +74,9 @@ impl World {
                 Kind::Grown => self.grow_library_founder()?,
             }
             self.settle(0)?;
+        }
+        if self.sites[0].kind == Kind::Seeds && self.draws.percent(50) {
+            self.scale()?;
         }
         self.settle(1)?;
         self.await_calm()

@@ -40,6 +40,8 @@ impl World {
     /// Impairs up to two disks, and then tries to stop or remove the voter on `target`.
     pub(super) fn maintain(&mut self, target: usize) -> Checked {
         let hosts = self.sites[0].hosts.clone();
+        let voters = self.voting_hosts();
+        let target = if voters.contains(&target) { target } else { voters[0] };
         let id = self.member(target).expect("the site has settled").local.id;
         // Without writes, only probes reveal a slow disk.
         self.is_quiet = self.draws.percent(50);
@@ -51,12 +53,12 @@ impl World {
         let pause = self.draws.millis(12_000..=16_000);
         self.run_for(pause)?;
 
-        let others = hosts.iter().filter(|&&host| host != target);
+        let others = voters.iter().filter(|&&host| host != target);
         let working = others.filter(|&&host| self.has_working_disk(host)).count();
         if self.draws.percent(50) {
-            self.try_stop(target, id, hosts.len() / 2 < working)
+            self.try_stop(target, id, voters.len() / 2 < working)
         } else {
-            self.try_removal(target, id, hosts.len() / 2 < working)
+            self.try_removal(target, id, voters.len() / 2 < working)
         }
     }
 

@@ -19,6 +19,7 @@ use kontiki::{
             open::{OpenOptions, StoredNode, node_settings},
             record::Record,
             sole_founder,
+            standby::Standby,
         },
     },
     with_causes,
@@ -49,6 +50,8 @@ pub(super) struct Member {
     pub(super) initial: Arc<Membership>,
     pub(super) record: Record,
     pub(super) saved: Record,
+    /// `None` without seeds.
+    pub(super) standby: Option<Standby>,
     pub(super) links: BTreeMap<NodeId, Link>,
     /// The addresses that peers have announced.
     pub(super) announced: BTreeMap<NodeId, Arc<str>>,
@@ -133,6 +136,7 @@ impl Member {
             initial: Arc::new(identity.genesis),
             saved: record.clone(),
             record,
+            standby: None,
             links: BTreeMap::new(),
             announced: BTreeMap::new(),
             fallbacks: BTreeSet::new(),
@@ -161,6 +165,9 @@ impl Member {
             }
         }
         self.local.membership = membership;
+        if let Some(standby) = &mut self.standby {
+            standby.observe(self.node.core(), &mut self.record);
+        }
     }
 }
 
@@ -178,7 +185,8 @@ fn has_effect(output: &Output<Database>) -> bool {
 }
 
 impl World {
-    pub(super) fn serve(&mut self, pid: Pid, member: Member) {
+    pub(super) fn serve(&mut self, pid: Pid, mut member: Member) {
+        member.standby = self.standby(pid.host, &member);
         let detail = format!("as {} of {:016x}", member.local.id, member.local.cluster);
         self.note(pid.host, "member started", &detail);
         self.checker.on_serving(&self.hosts, pid.host, &member.local);
@@ -206,6 +214,7 @@ impl World {
         let has_leader = status.soft_state.leader.is_some();
         self.checker.use_sessions(&self.hosts[pid.host], &record, has_leader);
         self.record_address(pid.host);
+        self.request_promotion(pid.host);
         if has_leader && !self.is_quiet && self.draws.percent(40) {
             self.write(pid.host);
         }

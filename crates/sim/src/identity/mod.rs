@@ -14,6 +14,7 @@ mod mistakes;
 mod network;
 mod operator;
 mod peers;
+mod scaling;
 mod start;
 mod world;
 

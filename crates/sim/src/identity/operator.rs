@@ -156,7 +156,8 @@ impl World {
         self.reconfigure(0, |membership| membership.member(id).map(|_| Change::Remove(id)))
     }
 
-    /// Waits until all of the site's hosts are its only voters, accept writes, and have lost none.
+    /// Waits until the site's hosts are its only members, have the intended number of voters, accept
+    /// writes, and have lost none.
     pub(super) fn settle(&mut self, site: usize) -> Checked {
         let family = self.sites[site].family;
         let earlier = self.checker.acknowledged.entry(family).or_default().len();
@@ -212,7 +213,9 @@ impl World {
         let membership = &member.local.membership;
         let count = self.sites[*site].hosts.len();
         let own = membership.member(member.local.id).filter(|it| it.address == *address);
-        let is_complete = membership.members.len() == count && membership.voters().count() == count;
+        let voters = self.intended_voters(*site);
+        let is_complete =
+            membership.members.len() == count && membership.voters().count() == voters;
         if own.is_none() || !is_complete || membership.is_joint() {
             return Err(format!("{address} has the membership {membership:?}"));
         }

@@ -52,6 +52,8 @@ pub(super) struct Site {
     pub(super) family: u64,
     /// Whether that cluster stems from a rebuild.
     pub(super) is_rebuilt: bool,
+    /// The number of voters in the settings of nodes with seeds, unless that is the default.
+    pub(super) voters: Option<usize>,
 }
 
 /// How a site's nodes are configured.

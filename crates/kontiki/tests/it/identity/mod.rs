@@ -3,6 +3,7 @@
 mod forks;
 mod guards;
 mod late_append;
+mod scaling;
 mod seeds;
 mod sole_founder;
 mod survivors;

@@ -25,7 +25,7 @@ fn seeds(cluster: &Cluster, count: usize) -> Vec<String> {
 }
 
 /// The first `count` addresses are the seeds.
-fn node(cluster: &Cluster, position: usize, count: usize) -> Builder<Typed<Sum>> {
+pub(super) fn node(cluster: &Cluster, position: usize, count: usize) -> Builder<Typed<Sum>> {
     let (number, address) = &cluster.members[position];
     configured(Raft::joiner(Typed::default()), &cluster.data_dir(*number))
         .listen(address)
@@ -154,7 +154,7 @@ async fn a_moved_member_records_its_address_and_outlives_the_reuse_of_the_old_on
         (*first.status().await.ok()?.membership.member(id)?.address == *address).then_some(())
     })
     .await;
-    let _new = node(&cluster, 2, 2).data_dir(cluster.data_dir(4)).start().await.unwrap();
+    let _new = node(&cluster, 2, 2).voters(4).data_dir(cluster.data_dir(4)).start().await.unwrap();
     until_voters(&first, 4).await;
 }
 
@@ -222,6 +222,10 @@ async fn invalid_settings_are_rejected_before_anything_is_written() {
         (valid().seeds([own.clone(), format!("{own},a:1")]), "more than one address"),
         (valid().listen("0.0.0.0:7000"), "set `advertise`"),
         (valid().listen("127.0.0.1:0"), "set `advertise`"),
+        (valid().voters(2), "`voters` must be between 3 and 7"),
+        (valid().voters(8), "`voters` must be between 3 and 7"),
+        (valid().seeds((1..=5).map(|port| format!("a:{port}"))).voters(4), "between 5 and 7"),
+        (founder(&cluster, 1).voters(3), "`voters` requires `seeds`"),
         (valid().join([free_address()]), "cannot be combined"),
         (valid().bootstrap(cluster.members.clone()), "cannot be combined"),
         (valid().transport(ChannelTransport::new()), "requires the default transport"),

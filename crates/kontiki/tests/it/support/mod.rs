@@ -4,6 +4,7 @@
 //! steps replicas manually, and [`runtimes`] runs nodes or hosts on simulated disks.
 
 pub(crate) mod harness;
+pub(crate) mod log;
 #[expect(dead_code, reason = "only the tests of the core purge the model")]
 #[path = "../../../../raft/tests/it/log_model.rs"]
 mod log_model;

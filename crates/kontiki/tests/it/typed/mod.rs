@@ -1,6 +1,7 @@
 //! Typed applications: exactly-once execution, snapshots and mixed versions.
 
 mod founding;
+mod learners;
 mod round_trips;
 mod states;
 mod values;

@@ -6,12 +6,15 @@ mod extremes;
 mod feed;
 mod files;
 mod history;
+#[path = "../../../../kontiki/tests/it/support/log.rs"]
+mod log;
 mod migrations;
 mod pending;
 mod porting;
 mod processes;
 mod rehearsal;
 mod rows;
+mod scaling;
 mod shared_port;
 mod sizes;
 mod statements;

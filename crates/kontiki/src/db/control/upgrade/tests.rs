@@ -82,3 +82,49 @@ fn the_offer_of_a_member_that_was_rolled_back_expires() {
     assert!(!node.upgrade.has_later_offer());
     assert_eq!(node.poll_after(60), None);
 }
+
+/// Returns member 1 after its offer, while member 2 is a silent learner.
+fn beside_silent_learner(members: &[u64]) -> Node {
+    let mut node = Node::new(2);
+    node.upgrade.on_members(node.applied, members.iter().copied().collect());
+    let offer = node.poll_after(0).unwrap();
+    node.apply(offer);
+    assert_eq!(node.poll_after(0), None);
+    node.upgrade.silent_learners = vec![NodeId(2)];
+    node
+}
+
+#[test]
+fn a_round_proceeds_without_a_silent_learner_and_ignores_its_late_notes() {
+    let mut node = beside_silent_learner(&[1, 2]);
+    let round = node.upgrade.round.id;
+    assert_eq!(node.poll_after(0), Some(Note::Proceed { round }));
+    node.apply(Note::Proceed { round });
+    let ready = node.poll_after(0).unwrap();
+    node.hear_offer();
+    assert_eq!(node.apply(Note::Ready { round, from: 2, basis: Basis::default() }), None);
+    assert_eq!(node.apply(ready).map(|target| target.version), Some(2));
+}
+
+#[test]
+fn a_round_waits_for_a_silent_learner_until_all_others_can_proceed() {
+    let mut node = beside_silent_learner(&[1, 2, 3]);
+    let round = node.upgrade.round.id;
+    assert_eq!(node.poll_after(0), None);
+    for (can_proceed, expected) in [(false, None), (true, Some(Note::Proceed { round }))] {
+        node.apply(Note::Offer {
+            round,
+            from: 3,
+            offer: Offer { can_proceed, ..node.upgrade.offer },
+        });
+        assert_eq!(node.poll_after(0), expected);
+    }
+}
+
+#[test]
+fn a_new_round_drops_the_offer_of_a_silent_learner() {
+    let mut node = beside_silent_learner(&[1, 2]);
+    let offer = Offer { version: 1, ..node.upgrade.offer };
+    node.apply(Note::Offer { round: node.upgrade.round.id, from: 2, offer });
+    assert!(matches!(node.poll_after(0), Some(Note::Start { .. })));
+}
