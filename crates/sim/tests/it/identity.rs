@@ -42,6 +42,13 @@ fn a_founder_may_start_for_the_first_time_after_its_replacement() {
     assert_passes_with(65, "leftover disk started");
 }
 
+#[test]
+fn a_cluster_with_seeds_keeps_its_number_of_voters() {
+    assert_passes_with(12, "voter target raised");
+    assert_passes_with(63, "seed preferred");
+    assert_passes_with(125, "voter demoted");
+}
+
 /// Also fails if a change to the simulation has given the seed another scenario.
 fn assert_passes_with(seed: u64, event: &str) {
     let events = identity::run(seed).unwrap_or_else(|failure| panic!("seed {seed}:\n{failure}"));

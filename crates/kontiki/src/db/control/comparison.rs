@@ -292,3 +292,32 @@ impl Round {
         Comparison { at: Index(self.id), differences, missing }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::db::digest::TableHash;
+
+    /// Compares the copies of the first members, of which each has one table with these rows.
+    fn compare(comparisons: &mut Comparisons, round: u64, rows: &[u64]) -> usize {
+        let tables = |rows| Ok([("a".to_owned(), TableHash { schema: 0, rows })].into());
+        comparisons.on_compare(Index(round), Scope::Contents, false);
+        comparisons.on_scanned(Index(round), tables(rows[0]), None);
+        for (member, rows) in (1..).zip(rows) {
+            comparisons.on_digest(round, member, tables(*rows));
+        }
+        comparisons.advance(Timestamp(0), 0);
+        comparisons.advance(Timestamp(0) + DIGEST_TIMEOUT, 0);
+        comparisons.differences().len()
+    }
+
+    #[test]
+    fn absent_learners_do_not_keep_a_repaired_difference_reported() {
+        let mut comparisons = Comparisons::new();
+        comparisons.on_members((1..=6).collect());
+        assert_eq!(compare(&mut comparisons, 1, &[7, 7, 8]), 1);
+        assert_eq!(compare(&mut comparisons, 2, &[7, 7, 7]), 1);
+        comparisons.learners = (4..=6).collect();
+        assert_eq!(compare(&mut comparisons, 3, &[7, 7, 7]), 0);
+    }
+}

@@ -1,6 +1,6 @@
 //! Logs the changes of a node's cluster once each: its members, its quorum and its silent learners.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use kontiki_raft::{
     Index, Member, MemberRole, Membership, Problem, Promotion, Timestamp, Tolerance,
@@ -16,7 +16,7 @@ const LEADERLESS_TIMEOUTS: u32 = 2;
 #[derive(Debug)]
 pub(super) struct MembershipLog {
     /// The last membership that was logged, and its entry. `None` before the first turn.
-    logged: Option<(Index, Membership)>,
+    logged: Option<(Index, Arc<Membership>)>,
     /// Whether a later one may be in the log.
     is_outdated: bool,
 }
@@ -55,7 +55,7 @@ impl<S: StateMachine> Driver<S> {
             let members: Vec<String> = current.members.iter().map(with_role).collect();
             tracing::info!(%id, members = members.join(", "), "starting with this membership");
             self.log_removal(current);
-            self.membership_log.logged = Some((at.index, Membership::clone(current)));
+            self.membership_log.logged = Some((at.index, Arc::clone(current)));
             return;
         };
         let Some((committed_at, committed)) = self.node.committed_membership() else { return };
@@ -76,7 +76,7 @@ impl<S: StateMachine> Driver<S> {
         if !logged.has_removed(id) {
             self.log_removal(&committed);
         }
-        self.membership_log.logged = Some((committed_at.index, Membership::clone(&committed)));
+        self.membership_log.logged = Some((committed_at.index, committed));
     }
 
     fn log_removal(&self, membership: &Membership) {

@@ -107,7 +107,7 @@ impl Shared {
         let membership =
             self.inbox.enroll(enrollment.clone()).await.map_err(|error| error.to_string())?;
         let grant = enrollment.grant(membership);
-        tracing::info!(
+        tracing::debug!(
             id = %grant.id, address = &*request.address, "added a node that asked to join",
         );
         Ok(grant)
