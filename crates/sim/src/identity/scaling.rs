@@ -24,16 +24,29 @@ impl World {
             .then(|| Standby::new(target, site.listed.clone(), member.local.id, &member.initial))
     }
 
+    /// Lets a learner ask for a vacancy. If it does, its rivals check at the same instant, before they can
+    /// know of its request.
     pub(super) fn request_promotion(&mut self, host: usize) {
+        if self.poll_standby(host) {
+            for rival in self.sites[self.hosts[host].site].hosts.clone() {
+                if rival != host && self.poll_standby(rival) {
+                    self.note(rival, "learners competed", "");
+                }
+            }
+        }
+    }
+
+    /// Returns whether the member has requested its promotion.
+    fn poll_standby(&mut self, host: usize) -> bool {
         let now = self.now;
         let Some(Member { standby: Some(standby), node, record, .. }) = self.member_mut(host)
         else {
-            return;
+            return false;
         };
-        if let Some(change) = standby.poll(now, node.core(), record) {
-            self.note(host, "promotion requested", "");
-            self.change_membership(host, change, Box::new(|_, _| {}));
-        }
+        let Some(change) = standby.poll(now, node.core(), record) else { return false };
+        self.note(host, "promotion requested", "");
+        self.change_membership(host, change, Box::new(|_, _| {}));
+        true
     }
 
     /// Returns how many voters the operator expects of a site.

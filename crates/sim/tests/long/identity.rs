@@ -32,6 +32,7 @@ fn runs_pass_and_reach_the_guards() {
         "rolled-back founder removed",
         "voter target raised",
         "vacancy filled",
+        "learners competed",
         "seed preferred",
         "voter demoted",
         "claim ignored",

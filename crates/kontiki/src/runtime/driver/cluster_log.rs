@@ -62,7 +62,7 @@ impl<S: StateMachine> Driver<S> {
         self.membership_log.is_outdated = committed_at != at;
         // A node that has joined or restarted replays changes that precede the membership of its start.
         let is_replayed = committed.next_id < logged.next_id || committed_at.index < *logged_at;
-        if is_replayed || committed.is_joint() || *committed == *logged {
+        if is_replayed || committed.is_joint() || committed == *logged {
             return;
         }
         let changes = describe_changes(logged, &committed);
