@@ -1,13 +1,16 @@
 //! Probes, metrics, administration and backups.
 
+use std::time::Duration;
+
 use axum::{body::Body, http::Request};
 use http_body_util::BodyExt as _;
 use hyper::{Response, body::Incoming};
 use hyper_util::{client::legacy, rt::TokioExecutor};
 use kontiki::remote::{Admin, ClientError};
 use kontiki_http::Access;
+use kontiki_test_support::eventually;
 
-use crate::common::{OPERATOR, Server, cluster, routes, skip, status};
+use crate::common::{OPERATOR, Server, USER, cluster, routes, skip, status};
 
 #[tokio::test]
 async fn probes_follow_the_cluster_as_its_nodes_stop() {
@@ -53,6 +56,49 @@ async fn metrics_have_their_documented_names_or_come_from_the_application() {
     let render = || "own 1\n".to_owned();
     let router = kontiki_http::admin_router_with_metrics(cluster.node(1), Access::anyone(), render);
     assert_eq!(Server::new(router).request("GET /metrics", "", "").await, "200 own 1");
+}
+
+#[tokio::test]
+async fn the_default_metrics_have_every_series_of_a_node_that_an_alert_uses() {
+    let mut cluster = cluster(3).await;
+    cluster.stop(3).await;
+    let server = Server::new(routes(cluster.node(1)));
+    let limit = "kontiki_tolerance_limited_by{node=\"1\",member=\"3\",problem=\"unreachable\"} 1\n";
+    let text = eventually("n3 limits the tolerance", Duration::from_secs(120), async || {
+        Some(server.request("GET /metrics", OPERATOR, "").await).filter(|text| text.contains(limit))
+    })
+    .await;
+    assert!(text.contains("\nkontiki_tolerated_failures_max{node=\"1\"} 1\n"), "{text}");
+
+    let reference = include_str!("../../../../docs/reference/metrics.md");
+    let (of_nodes, _) = reference.split_once("\n## Host metrics").unwrap();
+    let rules = include_str!("../../../../packaging/prometheus/alerts.yml").lines();
+    let rules = rules.filter(|line| !line.trim_start().starts_with('#'));
+    let guide = include_str!("../../../../docs/library/monitoring.md").lines();
+    let words =
+        rules.chain(guide).flat_map(|line| line.split(|c| c != '_' && !char::is_alphabetic(c)));
+    for name in words.filter(|word| of_nodes.contains(&format!("\n| `{word}` |"))) {
+        assert!(text.contains(&format!("\n{name}{{")), "{name}");
+    }
+}
+
+#[tokio::test]
+async fn a_repair_that_reaches_another_node_is_rejected() {
+    let cluster = cluster(2).await;
+    let servers = [1, 2].map(|id| Server::new(routes(cluster.node(id))));
+    let builder = kontiki_http::connect(servers.iter().map(Server::url));
+    let nodes = builder.bearer("other").nodes().unwrap();
+    let report = nodes[0].status().await.unwrap();
+    let error = nodes[1].repair(&report).await.unwrap_err();
+    assert!(error.to_string().starts_with("the request has reached n2"), "{error}");
+    for route in [
+        "GET /kontiki/status",
+        "POST /kontiki/export",
+        "POST /kontiki/compare",
+        "POST /kontiki/repair",
+    ] {
+        assert_eq!(servers[0].status(route, USER, "").await, 401, "{route}");
+    }
 }
 
 async fn download(server: &Server) -> Response<Incoming> {

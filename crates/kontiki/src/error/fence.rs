@@ -14,7 +14,7 @@ pub enum Fence {
     #[error(
         "it bootstrapped a new cluster at the address of a member of cluster {cluster:016x}, whose \
          data directory was lost. To keep this node's data as a separate cluster, rebuild it \
-         (`kontiki rebuild` or `force_single_member`). Delete this node's data and replace that \
+         (`kontiki rebuild`, KONTIKI_REBUILD or `force_single_member`). Delete this node's data and replace that \
          member only if the node belongs to that cluster and has no writes that you need"
     )]
     Wiped {
@@ -25,7 +25,7 @@ pub enum Fence {
     #[error(
         "its data directory is a copy, and the original is running at the member's recorded \
          address. To move a member, stop it before you copy its data. To use the copy as a separate \
-         cluster, rebuild it (`kontiki rebuild` or `force_single_member`)"
+         cluster, rebuild it (`kontiki rebuild`, KONTIKI_REBUILD or `force_single_member`)"
     )]
     Copy,
     /// The node is the only voter of its membership, but its cluster has committed a later one.

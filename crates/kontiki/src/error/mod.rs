@@ -544,7 +544,7 @@ pub enum StartError {
     #[error(
         "the data directory belongs to the scope {recorded:?}, but this node has the scope \
          {configured:?}. If the setting is wrong, correct it. If the directory is a copy, rebuild it \
-         as a separate cluster (`kontiki rebuild` or `force_single_member`). If the whole cluster \
+         as a separate cluster (`kontiki rebuild`, KONTIKI_REBUILD or `force_single_member`). If the whole cluster \
          has moved, also set the previous scope to {recorded:?}"
     )]
     Scope {
@@ -581,7 +581,7 @@ pub enum StartError {
     #[error(
         "the log ends at {last}, but this sole member has a snapshot at {snapshot}, so the log was \
          replaced with an older copy; restore the current log. If it is lost, continue from the snapshot \
-         with `kontiki rebuild` or `force_single_member`"
+         with `kontiki rebuild`, KONTIKI_REBUILD or `force_single_member`"
     )]
     #[non_exhaustive]
     SnapshotAhead {

@@ -33,6 +33,7 @@ mod node;
 mod numbered;
 mod outcomes;
 mod persistent_sessions;
+mod rebuild;
 mod released;
 mod remote;
 mod reported_flushes;

@@ -11,6 +11,7 @@ mod limits;
 mod maintenance;
 mod mistakes;
 mod plans;
+mod recovery_variables;
 mod released;
 mod remote;
 mod rules;
