@@ -44,7 +44,7 @@ impl<'a> Cluster<'a> {
         let view = reports.iter().copied().max_by_key(|report| {
             let leads = report.leader == Some(report.id);
             let led_in = report.leader.map(|_| report.term);
-            (!report.is_removed, led_in, leads, report.last_term, report.last_index)
+            (report.member(report.id).is_some(), led_in, leads, report.last_term, report.last_index)
         })?;
         Some(Self { reports, view })
     }
