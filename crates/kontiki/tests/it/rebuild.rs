@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use kontiki::{Application, Builder, Context, LogOptions, Raft, StartError, Typed, with_causes};
-use kontiki_disk::SimDisk;
+use kontiki_disk::sim::SimDisk;
 use kontiki_test_support::{eventually, free_ports};
 
 const WAIT_LIMIT: Duration = Duration::from_secs(120);
