@@ -253,8 +253,8 @@ impl<S: StateMachine> Builder<S> {
     /// number. The default and the minimum is the number of seeds, but at least three. The maximum is seven.
     ///
     /// Further nodes are learners. They serve reads and forward writes, and stopping them never costs
-    /// the quorum. While the cluster has fewer voters, a learner that has caught up is promoted, and seeds
-    /// are preferred. A voter that is down still counts until it is removed.
+    /// the quorum. While the cluster has fewer voters, a learner that has caught up is promoted. A seed
+    /// takes the vote of a node that is not one. A voter that is down still counts until it is removed.
     ///
     /// A witness does not count, and always votes. [`Raft::change_membership`] can exceed the number, and
     /// a node that it has demoted stays a learner. Lowering the number demotes no member.

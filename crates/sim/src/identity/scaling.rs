@@ -133,17 +133,21 @@ impl World {
         Ok(promoted)
     }
 
-    /// A seed returns as a learner, and gets the next vacancy.
+    /// A seed returns as a learner, and takes its vote back.
     fn replace_seed(&mut self, learners: &[usize]) -> Checked {
         let seed = self.voting_hosts()[0];
         let promoted = self.fill_vacancy(seed, learners)?;
         self.join(seed)?;
-        self.retire(promoted)?;
+        let is_seed = |host: usize| {
+            self.sites[0].listed.iter().any(|listed| **listed == *self.hosts[host].address)
+        };
+        if !is_seed(seed) || is_seed(promoted) {
+            return self.settle(0);
+        }
+        self.run_for(OBSERVATION)?;
         self.settle(0)?;
-        let is_seed =
-            self.sites[0].listed.iter().any(|listed| **listed == *self.hosts[seed].address);
-        if is_seed && !self.voting_hosts().contains(&seed) {
-            return Err("another learner was preferred to a seed".to_owned());
+        if !self.voting_hosts().contains(&seed) {
+            return Err("another node has kept the vote of a seed".to_owned());
         }
         self.note(seed, "seed preferred", "");
         Ok(())

@@ -3,6 +3,7 @@
 //! A data node joins as a learner that no leader promotes by itself. It proposes its own promotion while
 //! its cluster has fewer data voters than its target. The leader checks that like any requested change, and
 //! accepts it only for the membership that the learner has seen, so two learners never fill one vacancy.
+//! A deployment that shrinks keeps its seeds, so a seed also takes the vote of a node that is not one.
 //! The membership needs no new state, and a leader of an earlier release can take part.
 
 use std::ops::RangeInclusive;
@@ -39,7 +40,8 @@ pub fn voter_targets(seed_count: usize) -> RangeInclusive<usize> {
 pub struct Standby {
     target: usize,
     seeds: Vec<String>,
-    /// Whether this node is known to have had a vote. If it is a learner, it was demoted on request.
+    /// Whether this node is known to have had a vote, and not to have yielded it to a seed. If it is a
+    /// learner, it was demoted on request.
     has_been_voter: bool,
     /// Since when this node could have filled a vacancy.
     eligible_since: Option<Timestamp>,
@@ -64,7 +66,11 @@ impl Standby {
         let proves_vote = |membership: &Membership| {
             membership.outgoing.contains(&id) || (!membership.is_joint() && membership.is_voter(id))
         };
-        self.has_been_voter |= core.memberships().any(|(_, membership)| proves_vote(membership));
+        for (_, membership) in core.memberships() {
+            if proves_vote(membership) {
+                self.has_been_voter = !self.yields_to_seed(id, membership);
+            }
+        }
         let own = core.status().membership.member(id);
         record.is_demoted |= self.has_been_voter && own.is_some_and(|own| own.role == UNPROMOTED);
     }
@@ -81,32 +87,67 @@ impl Standby {
         let status = core.status();
         let membership = status.membership;
         let own = membership.member(status.id)?;
-        if own.role != UNPROMOTED || record.is_demoted || !self.has_vacancy(membership) {
+        let has_vacancy = self.has_vacancy(membership);
+        if own.role != UNPROMOTED || record.is_demoted || !(has_vacancy || self.is_seed(own)) {
             return None;
         }
         let health = core.health()?;
         if !health.member(own.id)?.problems.is_empty() {
             return None;
         }
+        let mut changes = vec![Change::Promote(own.id)];
+        if !has_vacancy {
+            changes.push(Change::Demote(self.stand_in(
+                membership,
+                &health,
+                status.soft_state.leader,
+            )?));
+        }
         self.eligible_since = Some(eligible_since);
         let delay = core.config().election_timeout * self.delay(own, membership, &health);
         let is_due = eligible_since + delay <= now
             && status.soft_state.leader.is_some()
             && !membership.is_joint();
-        is_due.then(|| ChangeSet {
-            changes: vec![Change::Promote(own.id)],
-            expect: Some(status.last),
-        })
+        is_due.then_some(ChangeSet { changes, expect: Some(status.last) })
+    }
+
+    fn is_seed(&self, member: &Member) -> bool {
+        self.seeds.iter().any(|seed| overlap(seed, &member.address))
+    }
+
+    /// Returns the voter that is not a seed, and that the cluster would miss the least. Voters beyond the
+    /// target were an operator's choice, or stem from an earlier release, so none of them is demoted.
+    fn stand_in(
+        &self,
+        membership: &Membership,
+        health: &Health,
+        leader: Option<NodeId>,
+    ) -> Option<NodeId> {
+        let is_healthy = |id| health.member(id).is_some_and(|known| known.problems.is_empty());
+        let others = membership
+            .data_voters()
+            .filter(|id| membership.member(*id).is_some_and(|member| !self.is_seed(member)));
+        let least_needed = others.min_by_key(|id| (is_healthy(*id), leader == Some(*id)));
+        least_needed.filter(|_| membership.data_voters().count() <= self.target)
+    }
+
+    /// Whether `membership` is the joint one that passes the vote of `id` to a seed.
+    fn yields_to_seed(&self, id: NodeId, membership: &Membership) -> bool {
+        let votes = |member: &&Member| member.role == MemberRole::Voter;
+        let mut incoming = membership.members.iter().filter(votes);
+        membership.is_joint()
+            && incoming.clone().all(|member| member.id != id)
+            && incoming
+                .any(|member| !membership.outgoing.contains(&member.id) && self.is_seed(member))
     }
 
     fn has_vacancy(&self, membership: &Membership) -> bool {
         membership.data_voters().count() < self.target && membership.voters().count() < VOTERS_MAX
     }
 
-    /// Returns for how many election timeouts `own` leaves a vacancy to the seeds. A deployment that
-    /// shrinks keeps its seeds, so they are the better voters.
+    /// Returns for how many election timeouts `own` leaves a vacancy to the seeds.
     fn delay(&self, own: &Member, membership: &Membership, health: &Health) -> u32 {
-        if self.seeds.iter().any(|seed| overlap(seed, &own.address)) {
+        if self.is_seed(own) {
             return 0;
         }
         let is_reachable = |member: &Member| {

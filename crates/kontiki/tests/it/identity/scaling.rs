@@ -91,6 +91,30 @@ async fn a_leader_that_leaves_is_replaced_by_a_learner_and_each_change_is_logged
 }
 
 #[tokio::test]
+async fn a_seed_that_returns_takes_its_vote_back_and_its_stand_in_can_vote_again() {
+    let cluster = Cluster::new(4);
+    let mut nodes = start_all(&cluster).await;
+    nodes[3].execute(1).await.unwrap();
+    let stand_in = nodes[3].identity().id;
+    let until_votes = async |node: &Node, expected: bool| {
+        eventually("the stand-in has its role", || async {
+            (node.status().await.ok()?.membership.is_voter(stand_in) == expected).then_some(())
+        })
+        .await;
+    };
+    leave(&nodes.remove(2)).await;
+    until_votes(&nodes[0], true).await;
+
+    fs::remove_dir_all(cluster.data_dir(3)).unwrap();
+    let seed = node(&cluster, 2, 3).start().await.unwrap();
+    until_votes(&nodes[0], false).await;
+    until_sizes(&nodes[0], 3, 4).await;
+
+    leave(&seed).await;
+    until_votes(&nodes[0], true).await;
+}
+
+#[tokio::test]
 async fn a_node_does_not_leave_at_the_cost_of_the_quorum_or_the_last_copy() {
     let cluster = Cluster::new(3);
     let mut nodes = start_all(&cluster).await;
