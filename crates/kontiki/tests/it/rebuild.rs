@@ -85,7 +85,7 @@ async fn all_nodes_can_keep_a_setting_that_rebuilds_one_of_them_once() {
     let (nodes, disks) = site.start().await;
     let old = stop(nodes).await;
     let start = |at, disk: &SimDisk| site.node(at, disk).rebuild(old, 2).start();
-    assert_fails(start(2, &disks[2]).await, "replaces the cluster of this node, n3");
+    assert_fails(start(2, &disks[2]).await, "names another survivor than this node, n3");
 
     let survivor = start(1, &disks[1]).await.unwrap();
     let new = survivor.identity().cluster;
@@ -123,6 +123,26 @@ async fn a_cluster_that_has_a_leader_is_not_rebuilt() {
     .await;
     assert_fails(Err(error), "still has a leader");
     assert_eq!(site.node(2, &disk).start().await.unwrap().identity().cluster, cluster);
+}
+
+#[tokio::test]
+async fn an_old_copy_of_the_survivor_is_not_rebuilt_beside_the_new_cluster() {
+    let site = Site::new(true);
+    let (nodes, disks) = site.start().await;
+    let old = stop(nodes).await;
+    let copy = disks[0].fork();
+    // A single voter stays the leader, however busy the machine is.
+    let rebuilt = site.node(1, &disks[1]).rebuild(old, 2).start().await.unwrap();
+    add(&rebuilt, 1).await;
+    // Its peers learn of the leader with a delay.
+    let error = eventually("the rebuild is refused", WAIT_LIMIT, async || {
+        match site.node(0, &copy.fork()).rebuild(old, 1).start().await {
+            Ok(node) => node.shutdown().await.map(|()| None).unwrap(),
+            Err(error) => Some(error),
+        }
+    })
+    .await;
+    assert_fails(Err(error), "already runs another one");
 }
 
 #[tokio::test]

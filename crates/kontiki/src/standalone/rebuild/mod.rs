@@ -27,7 +27,7 @@ impl<S: StateMachine> Builder<S> {
     ///
     /// | The node | [`start`](Self::start) |
     /// | --- | --- |
-    /// | Is that member | Rebuilds the cluster, unless it reaches a peer that still has a leader |
+    /// | Is that member | Rebuilds the cluster, unless it reaches a peer that has a leader |
     /// | Is another member of that cluster | Fails |
     /// | Is empty | Joins a cluster, but fails instead of bootstrapping one |
     /// | Belongs to another cluster, such as the new one | Ignores the setting |
@@ -139,8 +139,10 @@ impl<S: StateMachine> Builder<S> {
         let Identity { node, genesis, .. } = identity;
         if *node != order.survivor {
             return Err(setting(format!(
-                "{order} replaces the cluster of this node, {node}. Move its data directory and \
-                 database away to let it join the new cluster, or remove the setting to keep the old one"
+                "{order} names another survivor than this node, {node}. Keep its data until the \
+                 rebuilt cluster runs; then move its data directory and database away to let it join. \
+                 If this node is the survivor, set {} instead",
+                Order::new(order.cluster, *node)
             )));
         }
         let Some(tcp) = tcp else { return Ok(()) };
@@ -152,7 +154,12 @@ impl<S: StateMachine> Builder<S> {
         }
         match tcp.find_active_member(Vec::from_iter(peers), order.cluster).await {
             None => Ok(()),
-            Some(peer) => Err(setting(format!(
+            Some((peer, cluster)) if cluster != order.cluster => Err(setting(format!(
+                "cannot rebuild the cluster, because {peer} already runs another one, {cluster:016x}. \
+                 If that one has the data, remove {order}, and empty this node to let it join. \
+                 Otherwise, stop all nodes of that cluster"
+            ))),
+            Some((peer, _)) => Err(setting(format!(
                 "cannot rebuild the cluster, because its member at {peer} still has a leader; remove \
                  {order}, and replace the lost members instead"
             ))),

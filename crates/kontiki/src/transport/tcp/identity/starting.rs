@@ -110,21 +110,22 @@ impl ConfiguredTcp {
         Some(cause)
     }
 
-    /// Returns one of `peers` that is a member of `cluster`, and knows a leader.
+    /// Returns one of `peers` that knows a leader, and its cluster. A peer in another cluster than `cluster`
+    /// counts only if it is a seed or a contact, because the addresses of former members may be reused.
     pub(crate) async fn find_active_member<'a>(
         &self,
         peers: Vec<&'a str>,
         cluster: u64,
-    ) -> Option<&'a str> {
+    ) -> Option<(&'a str, u64)> {
         let resolve = |peer: &&str| PeerAddresses::of(&self.hints.connector, peer);
         let addresses: Vec<_> = peers.iter().map(resolve).collect();
-        let is_active = |report: &Report| {
-            matches!(report.state, State::Member { cluster: theirs, .. } if theirs == cluster)
-                && report.details.as_ref().is_some_and(|details| details.active.is_some())
-        };
         let results = self.probe_all(&addresses).await;
-        let position = results.iter().position(|result| result.as_ref().is_ok_and(is_active))?;
-        Some(peers[position])
+        peers.into_iter().zip(results).find_map(|(peer, result)| {
+            let report = result.ok()?;
+            let State::Member { cluster: theirs, .. } = report.state else { return None };
+            let is_relevant = theirs == cluster || self.hints.others.iter().any(|it| it == peer);
+            (is_relevant && report.details?.active.is_some()).then_some((peer, theirs))
+        })
     }
 
     async fn probe_all(&self, peers: &[Arc<PeerAddresses>]) -> Vec<Probed> {
