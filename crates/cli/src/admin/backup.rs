@@ -37,7 +37,8 @@ struct Summary {
 
 pub(super) async fn save(nodes: &Nodes, path: &Path, out: &mut Printer<'_>) -> Result<(), Failure> {
     let mut partial = PartialFile::create(path)?;
-    let mut download = nodes.on_any("save a backup", async |node| node.backup().await).await?;
+    let mut download =
+        nodes.on_sound_copy("save a backup", async |node| node.backup().await).await?;
     let summary = Summary::read(partial.receive(&mut download).await?, path)?;
     partial.publish()?;
     summary.print(&format!("Saved the backup at {}.", path.display()), out)

@@ -23,7 +23,7 @@ pub(super) async fn export(
     let mut partial = PartialFile::create(path)?;
     let mut download = match member {
         Some(id) => nodes.on_member(OPERATION, id, async |node, _| node.export().await).await?,
-        None => nodes.on_any(OPERATION, async |node| node.export().await).await?,
+        None => nodes.on_sound_copy(OPERATION, async |node| node.export().await).await?,
     };
     partial.receive(&mut download).await?;
     check_unused(path)?;
@@ -51,7 +51,14 @@ fn check_unused(path: &Path) -> Result<(), Failure> {
 pub(super) async fn compare(nodes: &Nodes, out: &mut Printer<'_>) -> Result<(), Failure> {
     let report = nodes.on_any("compare the databases", async |node| node.compare().await).await?;
     out.print(&report, |out| write_comparison(&report, out))?;
-    if report.is_equal { Ok(()) } else { Err(Failure::reported()) }
+    if report.is_equal {
+        return Ok(());
+    }
+    // A cluster that was scaled down may lack its learners for good.
+    let survey = nodes.survey().await?;
+    let are_voters_equal = report.differences.is_empty()
+        && report.missing.keys().all(|member| survey.is_learner(*member));
+    if are_voters_equal { Ok(()) } else { Err(Failure::reported()) }
 }
 
 fn write_comparison(report: &ComparisonReport, out: &mut Printer<'_>) -> io::Result<()> {

@@ -78,7 +78,7 @@ enum Action {
         #[arg(long, value_parser = parse_member)]
         member: Option<u64>,
     },
-    /// Compare the members' databases; the exit code is 1 unless all are equal
+    /// Compare the members' databases; the exit code is 1 if one differs or a voter is missing
     Compare,
     /// Replace a member's database with a copy of the leader's; rows that only it has are lost
     Repair {

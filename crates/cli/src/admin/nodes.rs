@@ -1,6 +1,13 @@
 //! Connects to the endpoints of `admin`, and finds out which member each one is.
 
-use std::{collections::BTreeSet, error::Error, fs, path::PathBuf, time::Duration};
+use std::{
+    collections::BTreeSet,
+    error::Error,
+    fs,
+    io::{self, Write as _},
+    path::PathBuf,
+    time::Duration,
+};
 
 use clap::Args;
 use futures_util::future::join_all;
@@ -143,15 +150,48 @@ impl Nodes {
         operation: &str,
         request: impl AsyncFn(&NodeClient) -> Result<T, RequestError>,
     ) -> Result<T, Failure> {
+        self.on_first(operation, &self.survey_one_cluster().await?, |_| None, request).await
+    }
+
+    /// Like [`on_any`](Self::on_any), for a request that saves the node's data. A copy that is known to
+    /// differ is used only if the operator has named no other node.
+    pub(super) async fn on_sound_copy<T>(
+        &self,
+        operation: &str,
+        request: impl AsyncFn(&NodeClient) -> Result<T, RequestError>,
+    ) -> Result<T, Failure> {
         let survey = self.survey_one_cluster().await?;
+        if let [only] = &survey.endpoints[..] {
+            if let Some(doubt) = survey.doubt(only) {
+                writeln!(io::stderr(), "Warning: {}: {doubt}", only.url)?;
+            }
+            return self.on_first(operation, &survey, |_| None, request).await;
+        }
+        let refusal = |endpoint: &Endpoint| {
+            Some(format!("{}; to use it anyway, list only its URL", survey.doubt(endpoint)?))
+        };
+        self.on_first(operation, &survey, refusal, request).await
+    }
+
+    async fn on_first<T>(
+        &self,
+        operation: &str,
+        survey: &Survey,
+        refusal: impl Fn(&Endpoint) -> Option<String>,
+        request: impl AsyncFn(&NodeClient) -> Result<T, RequestError>,
+    ) -> Result<T, Failure> {
         // A node without a leader would fail only after a timeout.
         let mut candidates = Vec::from_iter(self.each.iter().zip(&survey.endpoints));
         candidates.sort_by_key(|(_, endpoint)| {
             endpoint.status.as_ref().is_none_or(|report| report.leader.is_none())
         });
         let mut causes = Vec::new();
-        for (node, _) in candidates {
-            match self.while_responding(node, request(node)).await {
+        for (node, endpoint) in candidates {
+            let result = match refusal(endpoint) {
+                Some(cause) => Err(cause),
+                None => self.while_responding(node, request(node)).await,
+            };
+            match result {
                 Ok(response) => return Ok(response),
                 Err(cause) => causes.push(format!("{}: {cause}", node.url())),
             }
@@ -214,6 +254,23 @@ impl Survey {
         self.endpoints.iter().filter_map(failed)
     }
 
+    /// Returns why the data at `endpoint` may be wrong.
+    fn doubt(&self, endpoint: &Endpoint) -> Option<&'static str> {
+        let mut differences = self.reports().flat_map(|report| &report.differences);
+        match &endpoint.status {
+            Some(own) => differences
+                .any(|found| found.member == own.id)
+                .then_some("its copy differs from that of another member"),
+            None => differences.next().map(|_| "it has no status, and a copy is known to differ"),
+        }
+    }
+
+    /// Whether `member` is known to have no vote.
+    pub(super) fn is_learner(&self, member: u64) -> bool {
+        let mut views = self.reports().filter_map(|report| report.member(member)).peekable();
+        views.peek().is_some() && views.all(|view| !view.is_voter)
+    }
+
     pub(super) fn clusters(&self) -> BTreeSet<&str> {
         self.reports().map(|report| report.cluster.as_str()).collect()
     }
@@ -261,4 +318,30 @@ fn invalid_flags(error: &BuildError) -> Failure {
         }
         _ => with_causes(error).replace("call `trust_network`", "pass --trust-network"),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use kontiki_http::operator::DifferenceReport;
+
+    use super::*;
+
+    #[test]
+    fn a_copy_is_in_doubt_if_any_node_knows_that_it_differs() {
+        let endpoint = |id: Option<u64>| {
+            let mut report = NodeReport::default();
+            report.id = id.unwrap_or_default();
+            Endpoint { url: String::new(), status: id.map(|_| report), error: None }
+        };
+        let mut survey = Survey { endpoints: [Some(1), Some(2), None].map(endpoint).into() };
+        let doubts = |survey: &Survey| {
+            Vec::from_iter(survey.endpoints.iter().map(|it| survey.doubt(it).is_some()))
+        };
+        assert_eq!(doubts(&survey), [false; 3]);
+
+        let mut difference = DifferenceReport::default();
+        difference.member = 1;
+        survey.endpoints[1].status.as_mut().unwrap().differences.push(difference);
+        assert_eq!(doubts(&survey), [true, false, true]);
+    }
 }

@@ -43,7 +43,7 @@ impl<'a> Cluster<'a> {
     fn new(reports: Vec<&'a NodeReport>) -> Option<Self> {
         let view = reports.iter().copied().max_by_key(|report| {
             let leads = report.leader == Some(report.id);
-            let led_in = report.leader.map(|_| report.term);
+            let led_in = live_leader(report).map(|_| report.term);
             (report.member(report.id).is_some(), led_in, leads, report.last_term, report.last_index)
         })?;
         Some(Self { reports, view })
@@ -54,10 +54,10 @@ impl<'a> Cluster<'a> {
     }
 
     fn write(&self, out: &mut Printer<'_>) -> io::Result<()> {
-        let NodeReport { cluster, leader, term, members, .. } = self.view;
+        let NodeReport { cluster, term, members, .. } = self.view;
         out.table(HEADING, &Vec::from_iter(members.iter().map(|member| self.row(member))))?;
         out.line(&format!("\nCluster: {}", visible(cluster)))?;
-        out.line(&match leader {
+        out.line(&match live_leader(self.view) {
             Some(leader) => format!("Leader: n{leader}, in term {term}"),
             None => "Leader: none".to_owned(),
         })?;
@@ -66,7 +66,7 @@ impl<'a> Cluster<'a> {
     }
 
     fn row(&self, member: &MemberReport) -> [String; 8] {
-        let role = match self.view.leader {
+        let role = match live_leader(self.view) {
             _ if member.is_witness => "witness",
             _ if !member.is_voter => "learner",
             Some(leader) if leader == member.id => "leader",
@@ -155,7 +155,7 @@ impl<'a> Cluster<'a> {
             member.is_voter
                 && (has(member, Problem::Unreachable) || has(member, Problem::LogCorrupt))
         });
-        self.view.leader.is_none() && self.view.tolerance == Some(-1) && lacks_votes
+        live_leader(self.view).is_none() && self.view.tolerance == Some(-1) && lacks_votes
     }
 
     fn has_all_survivors(&self) -> bool {
@@ -174,7 +174,7 @@ impl<'a> Cluster<'a> {
         let defects = [Problem::LogCorrupt, Problem::StateCorrupt, Problem::NeedsSnapshot];
         let (best, own) = data_nodes.clone().max_by_key(|(report, own)| {
             let is_intact = !defects.iter().any(|defect| has(own, *defect));
-            (report.last_term, report.last_index, is_intact, Reverse(report.id))
+            (report.last_term, report.last_index, is_intact, own.is_voter, Reverse(report.id))
         })?;
         // A database can be ahead of its corrupt log.
         let has_everything =
@@ -197,6 +197,12 @@ impl<'a> Cluster<'a> {
              lose writes.\nFirst read {RUNBOOK}.\n{choice}"
         )
     }
+}
+
+/// A learner holds no elections, so it keeps naming a leader that it can no longer reach.
+fn live_leader(report: &NodeReport) -> Option<u64> {
+    let is_lost = |id: u64| report.member(id).is_some_and(|it| has(it, Problem::Unreachable));
+    report.leader.filter(|id| !is_lost(*id))
 }
 
 fn has(member: &MemberReport, problem: Problem) -> bool {
@@ -273,7 +279,17 @@ mod tests {
     fn no_rebuild_is_suggested_while_any_node_knows_a_leader() {
         let mut reports = [survivor(1, 120, 4), survivor(2, 105, 4)];
         reports[1].leader = Some(3);
+        reports[1].members[2].problems.clear();
         assert_eq!(suggestion(&reports), None);
+    }
+
+    #[test]
+    fn a_learner_with_a_lost_leader_neither_hides_the_rebuild_nor_wins_a_tie() {
+        let mut reports = [survivor(1, 120, 4), survivor(2, 120, 4)];
+        reports[0].leader = Some(3);
+        reports.iter_mut().for_each(|report| report.members[0].is_voter = false);
+        assert_eq!(suggestion(&reports).unwrap(), "n2");
+        assert!(text(&reports[..1]).contains("Leader: none"));
     }
 
     #[test]
