@@ -19,7 +19,7 @@ use crate::{
     server::RunningServer,
     state::{auth::Guard, machine::command, service::Service},
     status::Failure,
-    storage::data_dir::store_dir,
+    storage::{data_dir::store_dir, sizing::default_reserve},
 };
 
 const MIB: u64 = 1 << 20;
@@ -162,12 +162,15 @@ async fn a_snapshot_is_not_written_into_the_reserve() {
 async fn a_snapshot_needs_no_space_for_a_copy_of_the_store() {
     let (members, servers) = cluster(&[SMALL]).await;
     let service = &servers[0].service;
-    for number in 0..56 {
+    for number in 0..16 {
         commit(service, &large_value(number)).await;
     }
     service.store.flush().unwrap();
     let bytes = service.store.size_bytes();
-    until("a sample", async || service.reserve.claim(&service.store, bytes).is_err()).await;
+    // The real free space depends on how much of the log has been purged by now.
+    members[0].disk.set_reported_free(Some(default_reserve(SMALL) + bytes / 2));
+    let fits = |bytes| service.reserve.claim(&service.store, bytes).is_ok();
+    until("a sample", async || fits(bytes * 3 / 8) && !fits(bytes * 5 / 8)).await;
     servers[0].raft.snapshot_now().await.unwrap();
     assert_eq!(members[0].disk.rejections(), 0);
 }
