@@ -18,7 +18,7 @@ pub use apply::{
     Applier, ApplierParts, ApplyEvent, ApplyJob, Position, ReadFn, WatchFn,
     comparison::{Comparison, Finding},
 };
-pub(crate) use lifecycle::retention::PurgeUrgency;
+pub(crate) use lifecycle::retention::{PurgeUrgency, start_removal};
 pub use lifecycle::{
     retention::{discard_diverged, remove_fallback, remove_snapshots, remove_snapshots_upto},
     space::{SpaceSource, SpaceSources},

@@ -20,7 +20,7 @@ use crate::{
     node_logic::{
         ApplyJob, LogJob, StoredRead, discard_diverged,
         lifecycle::{history::Summary, standby::Standby},
-        remove_fallback, remove_snapshots_upto,
+        remove_fallback, start_removal,
     },
     runtime::{
         driver::{Driver, Resources, TURN_MAX, Waiter, WorkerEvent},
@@ -321,7 +321,9 @@ impl<S: StateMachine> Resources<S> for Dedicated<S> {
     }
 
     fn remove_snapshots(&mut self, upto: Index) {
-        self.spawn_removal(move |files| remove_snapshots_upto(files, upto));
+        if let Some(files) = &self.snapshots {
+            self.spawn_removal(start_removal(files, upto));
+        }
     }
 
     fn remove_fallback(&mut self, newest: Index) {

@@ -32,7 +32,7 @@ use crate::{
     multi::{Job, Pool, engine},
     node_logic::{
         Allowance, Applier, ApplyEvent, ApplyJob, Control, LogEvent, LogJob, PurgeUrgency,
-        StoredRead, discard_diverged, remove_fallback, remove_snapshots_upto, status::NodeIdentity,
+        StoredRead, discard_diverged, remove_fallback, start_removal, status::NodeIdentity,
     },
     runtime::{
         driver::{Driver, Resources, Waiter, WorkerEvent},
@@ -545,7 +545,8 @@ impl<S: StateMachine> Resources<S> for Shared<'_, S> {
     }
 
     fn remove_snapshots(&mut self, upto: Index) {
-        let remove = self.files.job(move |files| remove_snapshots_upto(files.snapshots(), upto));
+        let finish = start_removal(self.files.snapshots(), upto);
+        let remove = self.files.job(move |files| finish(files.snapshots()));
         self.outputs.jobs.push((Pool::Io, remove));
     }
 

@@ -327,15 +327,31 @@ pub fn remove_fallback(snapshots: &Snapshots, newest: Index) {
 
 /// Deletes the snapshots that end at or before `upto`, and logs any failure.
 pub fn remove_snapshots_upto(snapshots: &Snapshots, upto: Index) {
-    let all = snapshots.list().into_iter();
-    for SnapshotInfo { meta, .. } in all.filter(|info| info.meta.last.index <= upto) {
-        if let Err(error) = snapshots.remove(meta.last) {
-            tracing::error!(
-                at = %meta.last,
-                %error,
-                "cannot remove snapshot"
-            );
+    start_removal(snapshots, upto)(snapshots);
+}
+
+/// Like [`remove_snapshots_upto`], but returns the part that blocks.
+///
+/// Views are unlisted at once. An idle node creates its next view at the same index, and a delayed
+/// removal must not take that one.
+pub(crate) fn start_removal(
+    snapshots: &Snapshots,
+    upto: Index,
+) -> impl FnOnce(&Snapshots) + Send + use<> {
+    let remove = |snapshots: &Snapshots, last| {
+        if let Err(error) = snapshots.remove(last) {
+            tracing::error!(at = %last, %error, "cannot remove snapshot");
         }
+    };
+    let all = snapshots.list().into_iter().map(|info| info.meta.last);
+    let (views, files): (Vec<_>, Vec<_>) =
+        all.filter(|last| last.index <= upto).partition(|last| snapshots.is_view(*last));
+    // Closing a view may be slow, so its last reference goes to the blocking part.
+    let sources = Vec::from_iter(views.iter().map(|last| snapshots.source(*last)));
+    views.into_iter().for_each(|last| remove(snapshots, last));
+    move |snapshots| {
+        drop(sources);
+        files.into_iter().for_each(|last| remove(snapshots, last));
     }
 }
 
@@ -348,6 +364,7 @@ mod tests {
     };
 
     use kontiki_disk::RealDisk;
+    use kontiki_log::SnapshotView;
     use kontiki_raft::{EntryId, Membership, NodeId, SnapshotMeta};
     use kontiki_test_support::{DiskHooks, HookedDisk};
 
@@ -510,6 +527,32 @@ mod tests {
                 "row {row}"
             );
         }
+    }
+
+    #[derive(Debug)]
+    struct EmptyView;
+
+    impl SnapshotView for EmptyView {
+        fn read_at(&self, _offset: u64, _buf: &mut [u8]) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn a_delayed_removal_spares_a_later_view_at_the_same_index() {
+        let dir = tempfile::tempdir().unwrap();
+        let snapshots = Snapshots::open(Arc::new(RealDisk), dir.path()).unwrap();
+        let membership = Membership::of_voters([(NodeId(1), "n1")]).into();
+        let meta = SnapshotMeta { last: EntryId::new(1, 1), membership };
+        let first = Arc::new(EmptyView);
+        snapshots.begin_view(&meta, first.clone()).finish().unwrap();
+
+        let finish = start_removal(&snapshots, Index(1));
+        snapshots.begin_view(&meta, Arc::new(EmptyView)).finish().unwrap();
+        assert_eq!(Arc::strong_count(&first), 2, "only the blocking part may close a view");
+        finish(&snapshots);
+        assert_eq!(Arc::strong_count(&first), 1);
+        assert!(snapshots.is_view(meta.last));
     }
 
     /// Reveals corruption of the newest snapshot only once it is evicted from the page cache.
