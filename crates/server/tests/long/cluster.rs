@@ -196,7 +196,7 @@ fn inapplicable_requests_return_an_error() {
         assert_eq!(message, "etcdserver: authentication is not enabled");
 
         let mut maintenance = client.maintenance_client();
-        maintenance.defragment().await.unwrap();
+        assert!(maintenance.defragment().await.unwrap().header().is_some());
         // The connection is still usable.
         client.put("k", "v", None).await.unwrap();
         cluster.stop_all().await;
