@@ -154,6 +154,7 @@ mod tests {
             assert_eq!(visible(text), text);
         }
         assert_eq!(visible("root\u{200d}\u{e0041}"), r"root\u200d\U000e0041");
+        assert_eq!(visible("root\u{34f}\u{3164}"), r"root\u034f\u3164");
         assert_eq!(visible(b"\x1b[2J\xff"), r"\x1b[2J\xff");
     }
 }
