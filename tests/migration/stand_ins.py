@@ -86,11 +86,14 @@ def docker_run(arguments: list[str]) -> int:
     parser.add_argument("--volumes-from", required=True)
     parser.add_argument("--volume", action="append", default=[])
     parser.add_argument("--entrypoint", action="append", default=[])
+    parser.add_argument("--env", action="append", default=[])
     parser.add_argument("image")
     parser.add_argument("arguments", nargs=argparse.REMAINDER)
     flags = parser.parse_args(arguments)
     volumes = created(flags.volumes_from).volumes + flags.volume
-    return subprocess.call(Container(flags.image, flags.entrypoint, flags.arguments, flags.user, volumes=volumes).command())
+    environment = dict(variable.split("=", 1) for variable in flags.env)
+    container = Container(flags.image, flags.entrypoint, flags.arguments, flags.user, environment=environment, volumes=volumes)
+    return subprocess.call(container.command())
 
 
 def load_unit() -> None:
