@@ -16,7 +16,10 @@ use kontiki_server::{
     },
 };
 
-use super::{status::status_of, witness};
+use super::{
+    status::{status_of, with_actual_roles},
+    witness,
+};
 use crate::{
     client::{ClientArgs, Connection},
     failure::Failure,
@@ -371,10 +374,12 @@ async fn reject_needed(
             view.single_copy_entries
         )));
     }
-    if old.is_learner || !responds(old, view, client).await {
+    let mut voters = with_actual_roles(list.members.clone(), client).await;
+    voters.retain(|member| !member.is_learner);
+    if voters.iter().all(|voter| voter.id != old.id) || !responds(old, view, client).await {
         return Ok(());
     }
-    for other in list.members.iter().filter(|other| !other.is_learner && other.id != old.id) {
+    for other in voters.iter().filter(|other| other.id != old.id) {
         if !responds(other, view, client).await {
             let (old, other) = (display_name(old), display_name(other));
             return Err(Failure::new(format!(

@@ -42,7 +42,11 @@ pub(super) async fn status(
     client: &ClientArgs,
     stdout: &mut dyn io::Write,
 ) -> Result<(), Failure> {
-    let members = if args.cluster { members(client).await? } else { Vec::new() };
+    let members = if args.cluster {
+        with_actual_roles(members(client).await?, client).await
+    } else {
+        Vec::new()
+    };
     let endpoints = if args.cluster {
         members.iter().flat_map(|member| member.client_ur_ls.clone()).collect()
     } else {
@@ -197,4 +201,21 @@ pub(super) async fn members(client: &ClientArgs) -> Result<Vec<Member>, Failure>
     let mut server = client.connect().await?;
     let list = client.ask_with_timeout(server.member_list(MemberListRequest::default())).await?;
     Ok(list.members)
+}
+
+/// Marks the members that do not vote yet as learners. Under the name `etcd`, a server lists the
+/// role that was requested.
+pub(super) async fn with_actual_roles(
+    mut members: Vec<Member>,
+    client: &ClientArgs,
+) -> Vec<Member> {
+    let health = async {
+        let mut server = client.connect().await?;
+        client.read_with_timeout(server.health(StatusRequest {})).await
+    };
+    let known = health.await.unwrap_or_default().members;
+    for member in &mut members {
+        member.is_learner |= known.iter().any(|it| it.id == member.id && !it.is_voter);
+    }
+    members
 }

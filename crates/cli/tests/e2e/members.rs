@@ -25,6 +25,11 @@ fn under_the_name_etcd_an_added_voter_is_listed_as_a_voter() {
         let json = servers.command("get a -w json").unwrap();
         let header = &serde_json::from_str::<Value>(&json).unwrap()["header"];
         assert_eq!(header["leader_id"], header["member_id"], "{json}");
+
+        // The added member does not vote yet, so the quorum does not depend on it.
+        let old = header["member_id"].as_u64().unwrap();
+        let refusal = servers.command(&format!("members replace {old:x}")).err();
+        assert!(!refusal.unwrap_or_default().contains("is reachable but"));
     });
 }
 
