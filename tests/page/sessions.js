@@ -161,6 +161,68 @@ test('the history of the tab does not name the keys of the previous user', async
   assert.equal(address, '#/keys');
 });
 
+/** Goes back one entry in the history of the tab, within the same document. @param {Page} page */
+const goBack = (page) => page.evaluate(() => new Promise((resolve) => {
+  window.addEventListener('popstate', () => resolve(), { once: true });
+  history.back();
+}));
+
+/** The address and the text of a page. @param {Page} page */
+const visible = (page) => page.evaluate(() => `${location.hash} ${document.body.textContent}`);
+
+/** @type {Record<string, (page: Page) => Promise<unknown>>} */
+const DEPARTURES = {
+  'a reload': (page) => page.reload(),
+  'a logout and a reload': (page) => click(page, 'Log out').then(() => page.reload()),
+  'an expired token and a reload': (page) => expireToken(page).then(() => page.waitForSelector('#user')).then(() => page.reload()),
+};
+
+for (const [departure, depart] of Object.entries(DEPARTURES)) {
+  test(`after ${departure}, no address names a key of the previous user`, async () => {
+    const page = await world.open(world.member(1));
+    await logIn(page, ROOT);
+    await watch(page, { prefix: 'vault', from: 1 });
+    for (const next of ['Changes', 'Changes', null]) {
+      await click(page, 'vault');
+      await sees(page, 'pre.content', /^value of vault/);
+      if (next) await click(page, next);
+    }
+    await depart(page);
+    await page.waitForSelector('#user');
+    assert.doesNotMatch(await visible(page), /vault/);
+    for (const user of [null, APP]) {
+      if (user) await logIn(page, user);
+      for (let step = 0; step < 2; step += 1) {
+        assert.doesNotMatch(await visible(page), /vault/);
+        await goBack(page);
+      }
+      assert.doesNotMatch(await visible(page), /vault/);
+    }
+  });
+}
+
+test('a page that returns from the back/forward cache has no session', async () => {
+  const page = await world.open(`${world.member(1)}#/keys?key=vault`);
+  await logIn(page, ROOT);
+  await sees(page, 'pre.content', /^value of vault/);
+  // The browser decides for itself whether it caches a page.
+  await page.evaluate(() => window.dispatchEvent(new PageTransitionEvent('pagehide', { persisted: true })));
+  assert.doesNotMatch(await visible(page), /vault|root/);
+});
+
+test('after a reload, the same user returns to the selected key and prefix', async () => {
+  const page = await world.open(`${world.member(1)}#/keys?key=vault`);
+  await logIn(page, ROOT);
+  await page.locator('#prefix').fill('app/');
+  await click(page, 'two');
+  await sees(page, 'pre.content', /^value of app\/two$/);
+  await page.reload();
+  await logIn(page, ROOT);
+  assert.equal(await page.evaluate(() => location.hash), '#/keys?prefix=app%2F&key=app%2Ftwo');
+  await sees(page, 'pre.content', /^value of app\/two$/);
+  await sees(page, '.row[aria-selected="true"]', /^two$/);
+});
+
 test('a denied watch reports the cause without the gRPC prefix', async () => {
   const page = await world.open(world.member(1));
   await logIn(page, APP);

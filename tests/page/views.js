@@ -57,6 +57,17 @@ test('Refresh reads the open key again', async () => {
   await sees(page, '.value .note', /has changed since it was loaded/);
 });
 
+test('Refresh keeps the open folders', async () => {
+  await world.put('open/folder/a', '');
+  const page = await world.open(`${world.member(1)}#/keys?prefix=open/`);
+  await click(page, 'folder/');
+  await sees(page, '.row', /^a$/);
+  await world.put('open/folder/b', '');
+  await click(page, 'Refresh');
+  assert.deepEqual(await texts(page, '.row[aria-expanded="true"]'), ['folder/']);
+  await sees(page, '.row', /^b$/);
+});
+
 test('a double click on Save writes once', async () => {
   const page = await openPair('double/');
   let writes = 0;
@@ -120,6 +131,17 @@ test('a range without changes finishes, also if it ends in the future', async ()
   await sees(page, '.changes .note', /^Watching/);
   await world.put('other', '');
   await sees(page, '.changes .note', /^Finished. 0 changes/);
+});
+
+test('a range that ends before its start is refused, in place of the previous result', async () => {
+  const revision = await putAt('reversed', '');
+  const page = await world.open(world.member(1));
+  for (const to of [revision - 1, 0]) {
+    await watch(page, { prefix: 'reversed', from: revision, to: revision });
+    await sees(page, '.changes .note', /^Finished. 1 change /);
+    await watch(page, { to });
+    assert.deepEqual(await texts(page, '.changes .note, .key-name'), [`The end revision must be at least ${revision}.`]);
+  }
 });
 
 test('an update at the compaction revision is labeled as an update', async () => {

@@ -26,6 +26,8 @@ export class Changes {
     this.store = store;
     /** @type {Watch | null} */
     this.watch = null;
+    /** Why the form's range was not accepted. */
+    this.refusal = '';
     /** The oldest first. @type {Change[]} */
     this.changes = [];
     /** The number of older changes that were discarded. */
@@ -58,23 +60,18 @@ export class Changes {
       el('div', { class: 'short' }, el('label', { for: 'watch-to' }, 'To revision'), this.to),
       this.toggle),
       this.status, this.pages, this.events);
-    this.to.addEventListener('input', () => this.to.setCustomValidity(''));
-    this.from.addEventListener('input', () => this.to.setCustomValidity(''));
     this.draw();
   }
 
   start() {
     const from = Number(this.from.value);
     const to = Number(this.to.value);
-    if (to && to < from) {
-      this.to.setCustomValidity('The end revision must not be lower than the start revision.');
-      this.to.reportValidity();
-      return;
-    }
+    const first = Math.max(from, 1);
+    this.refusal = this.to.value && to < first ? `The end revision must be at least ${first}.` : '';
     this.changes = [];
     this.dropped = 0;
     this.end = null;
-    this.watch = new Watch(this.store, { prefix: readKey(this.prefix.value), from, to }, (events) => this.add(events));
+    this.watch = this.refusal ? null : new Watch(this.store, { prefix: readKey(this.prefix.value), from, to }, (events) => this.add(events));
     this.draw();
     this.update();
   }
@@ -103,12 +100,12 @@ export class Changes {
   }
 
   draw() {
-    const { watch, changes, dropped } = this;
+    const { watch, changes, dropped, refusal } = this;
     fill(this.toggle, watch?.isActive ? 'Stop' : 'Watch');
     for (const input of [this.prefix, this.from, this.to]) input.readOnly = watch?.isActive ?? false;
     const discarded = dropped ? ` The oldest ${count(dropped)} were discarded; to see them, list the changes up to revision ${changes[0]?.revision}.` : '';
-    fill(this.status, describe(watch, things(dropped + changes.length, 'change')) + discarded);
-    this.status.dataset.fault = String(watch?.state === 'failed' || watch?.state === 'paused');
+    fill(this.status, refusal || describe(watch, things(dropped + changes.length, 'change')) + discarded);
+    this.status.dataset.fault = String(refusal !== '' || watch?.state === 'failed' || watch?.state === 'paused');
 
     const end = this.end ?? changes.length;
     const start = Math.max(0, end - PAGE);

@@ -1,6 +1,6 @@
 // The keys, and the one that is chosen: its value, its history, and how to change it.
 
-import { readKey } from './bytes.js';
+import { readKey, showKey } from './bytes.js';
 import { el } from './dom.js';
 import { Tree } from './tree.js';
 import { Value } from './value.js';
@@ -11,12 +11,17 @@ export class Keys {
   /**
    * @param {Store} store
    * @param {() => boolean} canWrite
+   * @param {(query: string) => void} onQuery receives the query of the address that leads to this view's state
    */
-  constructor(store, canWrite) {
+  constructor(store, canWrite, onQuery) {
+    this.onQuery = onQuery;
     /** @type {Tree} */
     this.tree = new Tree(store, () => this.value.key, (key) => this.value.open(key));
     this.value = new Value(store, canWrite, {
-      onSelect: () => this.tree.draw(),
+      onSelect: () => {
+        this.tree.draw();
+        this.updateAddress();
+      },
       onWrite: () => this.tree.refresh(Infinity),
     });
     this.prefix = el('input', {
@@ -26,7 +31,10 @@ export class Keys {
     let typing;
     this.prefix.addEventListener('input', () => {
       clearTimeout(typing);
-      typing = setTimeout(() => this.search(), 200);
+      typing = setTimeout(() => {
+        this.search();
+        this.updateAddress();
+      }, 200);
     });
     this.add = el('button', { type: 'button', onclick: () => this.value.create(this.prefix.value) }, 'New key');
     this.canWrite = canWrite;
@@ -46,18 +54,29 @@ export class Keys {
   }
 
   refresh() {
-    this.search();
+    this.tree.reload();
     this.value.refresh();
   }
 
+  updateAddress() {
+    if (!this.element.isConnected) return;
+    const query = new URLSearchParams();
+    if (this.prefix.value) query.set('prefix', this.prefix.value);
+    if (this.value.key !== null) query.set('key', showKey(this.value.key));
+    this.onQuery(String(query));
+  }
+
   /** The view has come into sight. @param {URLSearchParams} asked */
-  enter(asked) {
+  async enter(asked) {
     const key = asked.get('key');
-    const prefix = asked.get('prefix');
-    if (prefix !== null) this.prefix.value = prefix;
-    if (!this.wasShown || prefix !== null) this.search();
+    const prefix = asked.get('prefix') ?? this.prefix.value;
+    if (!this.wasShown || prefix !== this.prefix.value) {
+      this.prefix.value = prefix;
+      this.search();
+    }
     this.wasShown = true;
-    if (key !== null) this.value.open(readKey(key));
+    if (key !== null && !(this.value.editor && readKey(key) === this.value.key)) await this.value.open(readKey(key));
+    this.updateAddress();
   }
 
   /**

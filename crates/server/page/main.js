@@ -26,15 +26,11 @@ const runbook = new Runbook(home);
 /** The login form, while it replaces the views. @type {HTMLElement | null} */
 let login = null;
 let isPlanned = false;
-/** Marks the entries of the browser's history that the current session has shown. */
-let visit = Math.random();
-/** The marks of earlier users. Their addresses may name their keys. @type {Set<unknown>} */
-const endedVisits = new Set();
 let workspace = open(new Session(), []);
 
 /** @param {Session} session @param {Iterable<string>} known */
 function open(session, known) {
-  return new Workspace(session, { home, isDev, known }, { onChange: plan, onRejected: requireLogin });
+  return new Workspace(session, { home, isDev, known }, { onChange: plan, onRejected: requireLogin, onQuery: setQuery });
 }
 
 /**
@@ -45,8 +41,7 @@ function open(session, known) {
 function begin(session, loginReason) {
   const previous = workspace;
   previous.session.end();
-  if (previous.session.user) endedVisits.add(visit);
-  visit = Math.random();
+  if (previous.session.user) setQuery('');
   workspace = open(session, previous.cluster.sources.keys());
   login = loginReason ? loginForm(workspace.gateway, loginReason, begin) : null;
   show();
@@ -57,10 +52,38 @@ function requireLogin() {
   if (!login) begin(new Session(), workspace.session.user ? 'Your session has ended. Log in again.' : LOGIN_REQUIRED);
 }
 
+function address() {
+  const [route = '', ...query] = location.hash.replace(/^#\/?/, '').split('?');
+  return { route, query: query.join('?') };
+}
+
+/**
+ * Rewrites the current entry of the browser's history. Its query may name keys, so the entry records
+ * its owner, which outlasts a reload, and the address has the query only while the owner is logged in.
+ * @param {string} owner
+ * @param {string} query
+ */
+function record(owner, query) {
+  const shown = owner === workspace.session.user ? query : '';
+  history.replaceState({ owner, query }, '', `#/${address().route}${shown && `?${shown}`}`);
+}
+
+/** @param {string} query */
+function setQuery(query) {
+  if (query !== address().query) record(workspace.session.user, query);
+}
+
+/** Gives the current entry to the current user, without the query of any other user. */
+function claimEntry() {
+  const { user } = workspace.session;
+  const { owner = '', query = address().query } = history.state ?? {};
+  record(user || owner, user && owner && user !== owner ? '' : query);
+}
+
 /** Shows the view that the address names. */
 function show() {
-  history.replaceState(visit, '', endedVisits.has(history.state) ? location.href.replace(/(#[^?]*)\?.*/, '$1') : null);
-  const [route = '', query = ''] = location.hash.replace(/^#\/?/, '').split('?');
+  claimEntry();
+  const { route, query } = address();
   const [first = '', ...rest] = route.split('/');
   const path = links.has(first) ? first : '';
   for (const [target, link] of links) dress(link, { 'aria-current': target === path ? 'page' : null });
@@ -109,6 +132,11 @@ document.querySelector('.skip')?.addEventListener('click', (event) => {
   event.preventDefault();
   main.focus();
 });
-window.addEventListener('hashchange', show);
+// Unlike `hashchange`, this also fires between entries with the same address.
+window.addEventListener('popstate', show);
+// Back would otherwise revive this session from the browser's cache, even after a logout on a later page.
+window.addEventListener('pagehide', ({ persisted }) => {
+  if (persisted && workspace.session.user) begin(new Session(), LOGIN_REQUIRED);
+});
 setInterval(plan, 1000);
 show();

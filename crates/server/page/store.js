@@ -215,6 +215,16 @@ export class Folder {
     });
   }
 
+  /** Marks everything below this folder as outdated, and forgets failed reads. */
+  invalidate() {
+    this.revision = 0;
+    if (this.reading.state === 'failed') this.reading.reset();
+    for (const child of this.children) {
+      child.revision = 0;
+      child.folder?.invalidate();
+    }
+  }
+
   /**
    * Reads a range of children again, including the gaps around them.
    * @param {number} first the index of the first child

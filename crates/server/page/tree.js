@@ -62,6 +62,14 @@ export class Tree {
     this.lay();
   }
 
+  /** Reads the keys again, but keeps the open folders and the position. Other rows follow when they come into view. */
+  reload() {
+    this.store.readable = null; // the user's permissions may have changed
+    this.root.invalidate();
+    this.draw();
+    return this.refresh(Infinity);
+  }
+
   /**
    * Refreshes the tree if it is older than `revision`, at a limited rate. Unlike a watch, this costs
    * the same at any write rate and transfers no values.

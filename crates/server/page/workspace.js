@@ -17,9 +17,10 @@ export class Workspace {
    * @param {Session} session
    * @param {{home: string, isDev: boolean, known: Iterable<string>}} servers `known` has the members'
    *   URLs from the previous session, in case `home` is down
-   * @param {{onChange: () => void, onRejected: () => void}} listeners not called after the session's end
+   * @param {{onChange: () => void, onRejected: () => void, onQuery: (query: string) => void}} listeners
+   *   not called after the session's end
    */
-  constructor(session, { home, isDev, known }, { onChange, onRejected }) {
+  constructor(session, { home, isDev, known }, { onChange, onRejected, onQuery }) {
     const { signal } = session;
     this.session = session;
     this.cluster = new Cluster(session, home, !isDev);
@@ -27,7 +28,7 @@ export class Workspace {
     this.gateway = new Gateway(this.cluster, () => signal.aborted || onRejected());
     const store = new Store(this.gateway);
     this.glance = new Glance(this.cluster, isDev ? new Dev(this.cluster) : null);
-    this.keys = new Keys(store, () => this.gateway.serving?.line?.can_write ?? false);
+    this.keys = new Keys(store, () => this.gateway.serving?.line?.can_write ?? false, onQuery);
     this.changes = new Changes(store);
     /** Warns above the keys and changes that they are not current. */
     this.warning = el('p', { class: 'warning', role: 'status', hidden: true });
