@@ -2,7 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { after, afterEach, before, test } from 'node:test';
-import { click, sees, seesAllMembers, texts, watch } from './page.js';
+import { click, leader, sees, seesAllMembers, texts, watch } from './page.js';
 import { World } from './world.js';
 
 /** @type {World} */
@@ -42,6 +42,17 @@ test('members that run but cannot reach each other have no quorum', async () => 
   await sees(page, '.summary', /Writes are unavailable/);
   await sees(page, '.troubles li', /cannot elect a leader/);
 });
+
+for (const [order, word] of [['kill', 'down'], ['pause', 'unresponsive'], ['cut-off', 'partitioned']]) {
+  test(`a member that is ${word} has no round trip`, async () => {
+    const page = await world.open(world.address);
+    await seesAllMembers(page);
+    const name = await leader(page) === 'n3' ? 'n2' : 'n3';
+    await sees(page, '.member', new RegExp(`^${name}.*Round trip\\d`));
+    await world.order(order, name);
+    await sees(page, '.member', new RegExp(`^${name}${word}.*Round trip–`));
+  });
+}
 
 test('on the page of dev, a watch moves away from a partitioned member', async () => {
   const page = await world.open(world.address);

@@ -52,7 +52,7 @@ export class Glance {
 
   /** @param {Verdict} verdict */
   show(verdict) {
-    const { members, leader } = verdict;
+    const { members } = verdict;
     this.story.look(verdict);
     fill(this.headline, headline(verdict, this.cluster));
     fill(this.summary, summary(verdict));
@@ -73,7 +73,7 @@ export class Glance {
       const { node } = member.listed;
       const row = this.rows.get(node) ?? new Row();
       this.rows.set(node, row);
-      row.show(member, this.scale, member === leader);
+      row.show(member, this.scale);
       this.dev?.show(member, row.orders);
       dress(this.element, { 'data-dev': this.dev !== null });
     }
@@ -162,9 +162,8 @@ class Row {
   /**
    * @param {Member} member
    * @param {Scale} scale
-   * @param {boolean} isLeader
    */
-  show({ listed, state, word, isWell, line, peer, source, lag }, scale, isLeader) {
+  show({ listed, state, word, isWell, line, peer, source, lag, roundTrip }, scale) {
     if (this.state !== state) {
       this.state = state;
       this.mark.replaceChildren(shape(state));
@@ -177,7 +176,7 @@ class Row {
     this.strip.show(line?.log ?? source?.line?.log ?? null, scale,
       { name: listed.name, match: peer?.match ?? null, isNow: line !== null, lag });
     this.lag.value(lag === null ? null : count(lag));
-    this.trip.value(isLeader ? null : peer?.round_trip_us == null ? null : time(peer.round_trip_us));
+    this.trip.value(roundTrip === null ? null : time(roundTrip));
     this.revision.value(line && count(line.store.revision));
     this.disk.value(line && bytes(line.store.bytes));
     this.free.value(line?.store.free_bytes == null ? null : bytes(line.store.free_bytes));

@@ -22,6 +22,7 @@
  * @property {Peer | null} peer what the leader knows of it
  * @property {Source | null} source
  * @property {number | null} lag entries that it lacks
+ * @property {number | null} roundTrip from the leader in microseconds, while the leader hears it
  */
 
 /**
@@ -90,7 +91,7 @@ export function judge(cluster) {
     const holds = isHeard ? peer.match : source?.line?.log.committed ?? null;
     const lag = peer && leading && holds !== null ? Math.max(0, leading.log.committed - holds) : null;
     const word = listed.is_witness && state === 'seen' ? 'witness' : WORDS[state];
-    return { listed, state, word, isWell: WELL.has(state), line, peer, source, lag };
+    return { listed, state, word, isWell: WELL.has(state), line, peer, source, lag, roundTrip: isHeard ? peer.round_trip_us : null };
   });
   const voters = members.filter((member) => member.listed.role === 'voter');
   const up = voters.filter((member) => member.isWell || member.state === 'full' || member.state === 'no-leader');
