@@ -75,6 +75,19 @@ test('a passing seed can be viewed', async () => {
   assert.deepEqual(await texts(page, '#verdict, #replay'), ['✓ passed', 'kontiki sim --seed 3 --seeds 1']);
 });
 
+test('the heading counts every node of the timeline', async () => {
+  const page = await view(LAB);
+  const input = await page.$('input[type="file"]');
+  const head = { version: 1, seed: 7, nodes: 1, replay: '' };
+  for (const [node, facts] of [[2, '2 nodes, seed 7, 1 event'], [1, '1 node, seed 7, 1 event']]) {
+    const lines = [{ ...head, run: `run ${node}` }, { at: 0, event: 'role', node, role: 'follower', term: 1 }];
+    writeFileSync(scratch(`nodes-${node}.jsonl`), lines.map((line) => `${JSON.stringify(line)}\n`).join(''));
+    await input.uploadFile(scratch(`nodes-${node}.jsonl`));
+    await sees(page, '#name', new RegExp(`^run ${node}$`));
+    assert.deepEqual(await texts(page, '#facts'), [facts]);
+  }
+});
+
 test('a trace file can be opened, and another file is rejected', async () => {
   const page = await view(LAB);
   /** @param {string} path */

@@ -4,7 +4,7 @@ import { HEADER, draw, drawOverview, drawnWords, laneAt, readColours, remarkLine
 import { Layout } from "./layout.js";
 import { Run, splitRuns } from "./model.js";
 import { momentWords, showMoment } from "./panel.js";
-import { seconds, sentence } from "./words.js";
+import { counted, seconds, sentence } from "./words.js";
 
 /** @import { Kind } from "./layout.js" */
 
@@ -216,8 +216,8 @@ function show(index) {
   const { head, events, failure } = run;
   document.title = `${head.run} – Kontiki`;
   byId("name", HTMLElement).textContent = head.run;
-  const count = `${head.nodes} nodes, seed ${head.seed}, ${events.length.toLocaleString("en")} events`;
-  byId("facts", HTMLElement).textContent = count;
+  const facts = `${counted(run.nodes.length, "node")}, seed ${head.seed}, ${counted(events.length, "event")}`;
+  byId("facts", HTMLElement).textContent = facts;
   byId("replay", HTMLElement).textContent = head.replay;
   const last = events[events.length - 1];
   const isCut = last && last.event !== "end" && failure < 0;

@@ -27,6 +27,9 @@ export function messageWords(event) {
 /** @param {number | null | undefined} node */
 export const nodeName = (node) => (node ? `n${node}` : "none");
 
+/** @param {number} count @param {string} noun */
+export const counted = (count, noun) => `${count.toLocaleString("en")} ${noun}${count === 1 ? "" : "s"}`;
+
 /** @param {TraceEvent} event */
 function writeWords(event) {
   const parts = [];
