@@ -88,7 +88,6 @@ impl Operator {
             let output = self.output(line).await;
             let stdout = String::from_utf8(output.stdout).unwrap();
             let all = format!("{stdout}{}", String::from_utf8_lossy(&output.stderr));
-            println!("$ kontiki {line}\n{all}");
             (output.status.code() == Some(code) && all.contains(text)).then_some(stdout)
         })
         .await
