@@ -32,27 +32,33 @@ fn processes_bootstrap_grow_and_replace_themselves_under_load() {
         node
     };
     let mut counts = BTreeSet::new();
-    let mut until_voter = |process: &Process, members: usize, limit: Duration| {
+    let mut until_member = |processes: &[Process], position: usize, limit: Duration| {
+        // Only the seeds vote.
+        let role = if position < 3 { "voter" } else { "learner" };
+        let expected = format!("a {role} among {} members", processes.len());
         let deadline = Instant::now() + limit;
         loop {
             let (pid, line) = printed.recv_timeout(limit).unwrap();
-            assert!(Instant::now() < deadline, "the node is no voter after {limit:?}: {line}");
+            assert!(
+                Instant::now() < deadline,
+                "the node is not {expected} after {limit:?}: {line}"
+            );
             let count: u64 = line.split(' ').next().unwrap().parse().unwrap();
             assert!(counts.insert(count), "the count {count} was acknowledged twice");
-            if pid == process.id() && line.ends_with(&format!("a voter among {members} members")) {
+            if pid == processes[position].id() && line.ends_with(&expected) {
                 return;
             }
         }
     };
     let mut processes: Vec<Process> = (0..3).map(start).collect();
-    processes.iter().for_each(|process| until_voter(process, 3, WAIT_LIMIT));
+    (0..3).for_each(|position| until_member(&processes, position, WAIT_LIMIT));
     processes.extend((3..5).map(start));
-    processes.iter().for_each(|process| until_voter(process, 5, WAIT_LIMIT));
+    (0..5).for_each(|position| until_member(&processes, position, WAIT_LIMIT));
     for position in 0..5 {
         drop(processes.remove(position));
         fs::remove_dir_all(data_dir(position)).unwrap();
         processes.insert(position, start(position));
-        until_voter(&processes[position], 5, REPLACEMENT_LIMIT);
+        until_member(&processes, position, REPLACEMENT_LIMIT);
     }
 }
 
