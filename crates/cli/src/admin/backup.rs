@@ -22,6 +22,9 @@ use crate::{
     shell,
 };
 
+/// Enough of a file to recognize its format.
+const HEADER_BYTES: u64 = 4096;
+
 /// A verified backup.
 #[derive(Serialize)]
 struct Summary {
@@ -37,11 +40,27 @@ struct Summary {
 
 pub(super) async fn save(nodes: &Nodes, path: &Path, out: &mut Printer<'_>) -> Result<(), Failure> {
     let mut partial = PartialFile::create(path)?;
+    check_replaceable(path)?;
     let mut download =
         nodes.on_sound_copy("save a backup", async |node| node.backup().await).await?;
     let summary = Summary::read(partial.receive(&mut download).await?, path)?;
     partial.publish()?;
     summary.print(&format!("Saved the backup at {}.", path.display()), out)
+}
+
+/// Only an empty file or an earlier backup is replaced. Any other may be a database in use.
+fn check_replaceable(path: &Path) -> Result<(), Failure> {
+    if path.metadata().ok().is_none_or(|existing| existing.len() == 0) {
+        return Ok(());
+    }
+    let file = File::open(path).map_err(|error| of_file(path, &error))?;
+    match backup::verify(file.take(HEADER_BYTES)) {
+        Err(BackupError::NotABackup | BackupError::ServerBackup) => Err(Failure::new(format!(
+            "{} already exists, and is not a backup of this kind; choose another path",
+            path.display()
+        ))),
+        _ => Ok(()),
+    }
 }
 
 pub(super) fn verify(path: &Path, out: &mut Printer<'_>) -> Result<(), Failure> {

@@ -17,13 +17,14 @@ const CONTEXT_WIDTH_MAX: usize = 24;
 const RUNBOOK: &str = "docs/library/recovery.md#permanent-loss-of-quorum";
 
 pub(super) fn show(survey: &Survey, out: &mut Printer<'_>) -> Result<(), Failure> {
+    let is_alone = survey.clusters().len() == 1;
     out.print(survey, |out| {
         for (position, id) in survey.clusters().into_iter().enumerate() {
             if position != 0 {
                 out.line("")?;
             }
             let reports = survey.reports().filter(|report| report.cluster == id).collect();
-            Cluster::new(reports).map_or(Ok(()), |cluster| cluster.write(out))?;
+            Cluster::new(reports, is_alone).map_or(Ok(()), |cluster| cluster.write(out))?;
         }
         survey
             .errors()
@@ -37,16 +38,18 @@ struct Cluster<'a> {
     reports: Vec<&'a NodeReport>,
     /// The report that is most likely to be current.
     view: &'a NodeReport,
+    /// Whether no other cluster has responded, such as one that was already rebuilt from this one.
+    is_alone: bool,
 }
 
 impl<'a> Cluster<'a> {
-    fn new(reports: Vec<&'a NodeReport>) -> Option<Self> {
+    fn new(reports: Vec<&'a NodeReport>, is_alone: bool) -> Option<Self> {
         let view = reports.iter().copied().max_by_key(|report| {
             let leads = report.leader == Some(report.id);
             let led_in = live_leader(report).map(|_| report.term);
             (report.member(report.id).is_some(), led_in, leads, report.last_term, report.last_index)
         })?;
-        Some(Self { reports, view })
+        Some(Self { reports, view, is_alone })
     }
 
     fn own_report(&self, id: u64) -> Option<&'a NodeReport> {
@@ -136,6 +139,10 @@ impl<'a> Cluster<'a> {
         for report in self.reports.iter().filter(|report| report.is_removed) {
             notes.push(format!("n{} was removed from the cluster; stop its process.", report.id));
         }
+        let voters = self.view.members.iter().filter(|member| member.is_voter).count();
+        if voters < self.view.members.len().min(3) {
+            notes.push("Too few members vote to tolerate a failure. With seeds, a learner is promoted once it has caught up.".to_owned());
+        }
         let unlisted = self.view.members.iter().filter(|member| {
             self.own_report(member.id).is_none() && !has(member, Problem::Unreachable)
         });
@@ -145,7 +152,9 @@ impl<'a> Cluster<'a> {
         }
         // Another member's position could change the choice of the survivor.
         let survivor = self.survivor().filter(|_| self.has_all_survivors());
-        notes.extend(self.has_lost_quorum().then(|| self.rebuild_advice(survivor)));
+        notes.extend(
+            (self.is_alone && self.has_lost_quorum()).then(|| self.rebuild_advice(survivor)),
+        );
         notes
     }
 
@@ -246,7 +255,7 @@ mod tests {
     fn text(reports: &[NodeReport]) -> String {
         let mut bytes = Vec::new();
         let out = &mut Printer { stdout: &mut bytes, format: Format::Simple };
-        Cluster::new(reports.iter().collect()).unwrap().write(out).unwrap();
+        Cluster::new(reports.iter().collect(), true).unwrap().write(out).unwrap();
         String::from_utf8(bytes).unwrap()
     }
 
@@ -290,6 +299,14 @@ mod tests {
         reports.iter_mut().for_each(|report| report.members[0].is_voter = false);
         assert_eq!(suggestion(&reports).unwrap(), "n2");
         assert!(text(&reports[..1]).contains("Leader: none"));
+    }
+
+    #[test]
+    fn missing_voters_are_pointed_out_while_there_are_learners() {
+        let mut reports = [survivor(1, 9, 1)];
+        assert!(!text(&reports).contains("Too few members vote"));
+        reports[0].members[2..].iter_mut().for_each(|member| member.is_voter = false);
+        assert!(text(&reports).contains("Too few members vote"));
     }
 
     #[test]

@@ -190,6 +190,11 @@ fn a_backup_is_saved_by_any_node_and_verified_without_one() {
         assert_eq!(saved["restore"], format!("{}@sha256:{checksum}", path.display()));
         assert_eq!(operator.files(), ["file"]);
 
+        let other = operator.dir.path().join("app.db");
+        fs::write(&other, "SQLite format 3\0, and its rows").unwrap();
+        Operator::assert_fails(&operator.output("admin backup app.db").await, 1, "already exists");
+        fs::remove_file(other).unwrap();
+
         operator.urls.clear();
         assert_eq!(operator.json("admin verify file").await, saved);
         operator.until("admin verify file", 0, "KONTIKI_RESTORE=").await;
