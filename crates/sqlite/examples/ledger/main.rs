@@ -68,10 +68,15 @@ async fn run() -> Result<(), Box<dyn Error>> {
 
     if let Some(seconds) = leave_seconds
         && !seeds.contains(address)
-        && timeout(Duration::from_secs(seconds), leave(&db)).await.is_ok()
     {
-        // A removed node can join again only with an empty directory.
-        return Ok(fs::remove_dir_all(dir)?);
+        if timeout(Duration::from_secs(seconds), leave(&db)).await.is_ok() {
+            // A removed node can join again only with an empty directory.
+            return Ok(fs::remove_dir_all(dir)?);
+        }
+        tracing::warn!(
+            "the node has not left; if it does not return, run `kontiki admin members remove {}`",
+            db.raft().identity().id
+        );
     }
     Ok(db.shutdown().await?)
 }

@@ -79,7 +79,7 @@ impl Reporter {
         {
             tracing::error!(
                 %id,
-                "{difference}; remove the cause. Unless that node repairs itself, call `replace_database` on the node whose copy is wrong",
+                "{difference}; remove the cause. Unless that node repairs itself, run `kontiki admin repair` for the node whose copy is wrong",
             );
         }
         if before.comparison != status.comparison {
