@@ -5,6 +5,16 @@ use super::{
     load::Load,
 };
 
+/// Removes the first seed, and makes the node that gets its vote the leader. Returns that node.
+fn lead_instead_of_a_seed(cluster: &mut Cluster) -> usize {
+    let removed = cluster.id(0);
+    cluster.destroy(&[0]);
+    cluster.admin(&format!("members remove {removed}"));
+    let voter = cluster.promoted(&OTHERS);
+    cluster.admin(&format!("transfer {}", cluster.id(voter)));
+    voter
+}
+
 #[test]
 fn scaling_down_by_sigterm_keeps_the_quorum_and_its_tolerance() {
     let mut cluster = Cluster::new();
@@ -13,6 +23,11 @@ fn scaling_down_by_sigterm_keeps_the_quorum_and_its_tolerance() {
     cluster.settle(&SEEDS, &OTHERS);
     load.verify(&cluster);
     let ids = OTHERS.map(|node| cluster.id(node));
+
+    // The seed takes its vote back, or the scale-down would stop a voter.
+    lead_instead_of_a_seed(&mut cluster);
+    cluster.start(&[0]);
+    cluster.settle(&SEEDS, &OTHERS);
 
     cluster.terminate(&OTHERS);
     load.verify(&cluster);
@@ -35,17 +50,9 @@ fn scaling_down_with_leave_keeps_the_quorum_even_if_the_leader_leaves() {
     cluster.settle(&SEEDS, &OTHERS);
     load.verify(&cluster);
 
-    // A vote passes to one of the nodes that will leave, and the seed returns as a learner.
-    let removed = cluster.id(0);
-    cluster.destroy(&[0]);
-    cluster.admin(&format!("members remove {removed}"));
-    let voter = cluster.promoted(&OTHERS);
-    cluster.start(&[0]);
-    let learners = Vec::from_iter([0, 3, 4, 5].into_iter().filter(|&node| node != voter));
-    cluster.settle(&[1, 2, voter], &learners);
-    cluster.admin(&format!("transfer {}", cluster.id(voter)));
-
+    let voter = lead_instead_of_a_seed(&mut cluster);
     cluster.terminate(&OTHERS);
+    cluster.start(&[0]);
     cluster.settle(&SEEDS, &[]);
     load.verify(&cluster);
 
