@@ -78,7 +78,8 @@ impl World {
     pub(super) fn scale(&mut self) -> Checked {
         let count = 2 * self.sites[0].listed.len().max(3);
         while self.sites[0].hosts.len() < count.min(8) {
-            let host = self.new_host(0, &format!("n{}.site0:1", self.sites[0].hosts.len()), "");
+            // Hosts that earlier episodes have retired still own their addresses.
+            let host = self.new_host(0, &format!("scaled{}.site0:1", self.hosts.len()), "");
             self.sites[0].hosts.push(host);
             self.enable(host);
         }
