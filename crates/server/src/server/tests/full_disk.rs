@@ -169,8 +169,8 @@ async fn a_snapshot_needs_no_space_for_a_copy_of_the_store() {
     let bytes = service.store.size_bytes();
     // The real free space depends on how much of the log has been purged by now.
     members[0].disk.set_reported_free(Some(default_reserve(SMALL) + bytes / 2));
-    let fits = |bytes| service.reserve.claim(&service.store, bytes).is_ok();
-    until("a sample", async || fits(bytes * 3 / 8) && !fits(bytes * 5 / 8)).await;
+    let headroom = || service.reserve.capacity_bytes(&service.store).saturating_sub(bytes);
+    until("a sample", async || (bytes * 3 / 8..bytes * 5 / 8).contains(&headroom())).await;
     servers[0].raft.snapshot_now().await.unwrap();
     assert_eq!(members[0].disk.rejections(), 0);
 }
