@@ -22,7 +22,7 @@
  * @property {Peer | null} peer what the leader knows of it
  * @property {Source | null} source
  * @property {number | null} lag entries that it lacks
- * @property {number | null} roundTrip from the leader in microseconds, while the leader hears it
+ * @property {number | null} roundTrip from the leader in microseconds, while it responds
  */
 
 /**

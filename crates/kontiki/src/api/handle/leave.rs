@@ -36,7 +36,7 @@ impl<S: StateMachine> Raft<S> {
             refused => refused,
         };
         match left {
-            // A host stops a removed replica by itself.
+            // A host stops a removed replica automatically.
             Err(LeaveError::Stopped(Fault::Removed)) => Ok(()),
             left => left,
         }

@@ -1,6 +1,6 @@
 //! When a learner with seeds asks to become a voter.
 //!
-//! A data node joins as a learner that no leader promotes by itself. It proposes its own promotion while
+//! A data node joins as a learner that no leader promotes automatically. It proposes its own promotion while
 //! its cluster has fewer data voters than its target. The leader checks that like any requested change, and
 //! accepts it only for the membership that the learner has seen, so two learners never fill one vacancy.
 //! A deployment that shrinks keeps its seeds, so a seed also takes the vote of a node that is not one.

@@ -80,7 +80,7 @@ impl<S: StateMachine> Driver<S> {
     }
 
     fn log_removal(&self, membership: &Membership) {
-        // A host discards a removed replica by itself.
+        // A host discards a removed replica automatically.
         if membership.has_removed(self.identity.id) && !self.is_multi_group {
             tracing::warn!(
                 id = %self.identity.id,
