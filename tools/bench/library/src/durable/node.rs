@@ -20,7 +20,7 @@ use tokio::{
 
 use crate::{
     Library, Outcome, load,
-    peers::{with_openraft, with_raft_rs},
+    peers::{disk, with_openraft, with_raft_rs},
     state::{self, Put},
     with_kontiki,
 };
@@ -55,10 +55,12 @@ pub fn run(dir: &Path) -> Outcome {
                 serve(with_kontiki::start(&setup, dir, listener).await?, &setup).await
             }
             Library::Openraft => {
-                serve(with_openraft::start(&setup, dir, listener).await?, &setup).await
+                let log = with_openraft::DurableLog::create(dir)?;
+                serve(with_openraft::start(&setup, dir, listener, log).await?, &setup).await
             }
             Library::RaftRs => {
-                serve(with_raft_rs::start(&setup, dir, listener).await?, &setup).await
+                let log = disk::Log::create(dir)?;
+                serve(with_raft_rs::start(&setup, dir, listener, log).await?, &setup).await
             }
         }
     })

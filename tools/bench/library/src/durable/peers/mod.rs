@@ -1,6 +1,6 @@
 //! openraft and raft-rs, with the parts that they leave to their users.
 
-mod disk;
+pub mod disk;
 mod net;
 mod sessions;
 pub mod with_openraft;

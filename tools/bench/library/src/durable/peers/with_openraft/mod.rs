@@ -8,13 +8,13 @@ mod storage;
 use std::{collections::BTreeSet, fmt, net::TcpListener, path::Path, sync::Arc};
 
 use bytes::Bytes;
-use openraft::{Config, SnapshotPolicy, async_runtime::WatchReceiver as _};
+use openraft::{
+    Config, SnapshotPolicy, async_runtime::WatchReceiver as _, storage::RaftLogStorage,
+};
 use serde::{Deserialize, Serialize};
 
-use self::{
-    network::Network,
-    storage::{DurableLog, StateMachine},
-};
+pub use self::storage::DurableLog;
+use self::{network::Network, storage::StateMachine};
 use super::{entries_per_snapshot, sessions::Client};
 use crate::{
     Outcome,
@@ -61,7 +61,12 @@ impl Node for Handle {
     }
 }
 
-pub async fn start(setup: &Setup, dir: &Path, listener: TcpListener) -> Outcome<impl Node> {
+pub async fn start(
+    setup: &Setup,
+    dir: &Path,
+    listener: TcpListener,
+    log: impl RaftLogStorage<T>,
+) -> Outcome<impl Node> {
     let entries = entries_per_snapshot(setup.bytes);
     let config = Config {
         heartbeat_interval: 100,
@@ -79,8 +84,7 @@ pub async fn start(setup: &Setup, dir: &Path, listener: TcpListener) -> Outcome<
     let network = Network::connect(setup).await?;
     let machine = StateMachine::new(dir, Arc::clone(&client));
     let config = Arc::new(config.validate()?);
-    let raft =
-        Raft::new(setup.id, config, network.clone(), DurableLog::create(dir)?, machine).await?;
+    let raft = Raft::new(setup.id, config, network.clone(), log, machine).await?;
     network.serve(listener, raft.clone())?;
     if setup.id == 1 {
         raft.initialize(BTreeSet::from([1, 2, 3])).await?;

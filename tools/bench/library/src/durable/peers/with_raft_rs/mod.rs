@@ -1,4 +1,8 @@
 //! A driver for raft-rs, which writes its log asynchronously and proposes in batches.
+//!
+//! `MemStorage` serves all reads, as the entry cache of a deployed node does.
+
+mod bare;
 
 use std::{
     net::TcpListener,
@@ -14,14 +18,13 @@ use bytes::Bytes;
 use protobuf::Message as _;
 use raft::{
     Config, INVALID_ID, RawNode, StateRole,
-    eraftpb::{ConfState, Entry, Message, MessageType},
+    eraftpb::{ConfState, Entry, HardState, Message, MessageType},
     storage::MemStorage,
 };
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
 
 use super::{
-    disk::{self, Log},
-    entries_per_snapshot,
+    disk, entries_per_snapshot,
     net::{self, Outbox},
     sessions::{Client, Machine},
 };
@@ -32,6 +35,20 @@ use crate::{
 };
 
 const TICK: Duration = Duration::from_millis(100);
+
+/// Writes on a thread of its own.
+pub trait Log: Send + 'static {
+    /// The callbacks run in order. One without entries or a state only waits for the earlier ones.
+    fn append(
+        &self,
+        entries: Vec<Entry>,
+        state: Option<HardState>,
+        on_durable: impl FnOnce() + Send + 'static,
+    ) -> Outcome;
+
+    /// Drops the entries before `index`.
+    fn purge(&self, index: u64) -> Outcome;
+}
 
 enum Event {
     Tick,
@@ -67,10 +84,10 @@ impl Node for Handle {
     }
 }
 
-struct Driver {
+struct Driver<L> {
     node: RawNode<MemStorage>,
     machine: Machine,
-    log: Log,
+    log: L,
     outbox: Outbox,
     handle: Handle,
     dir: PathBuf,
@@ -80,7 +97,12 @@ struct Driver {
     snapshot_index: u64,
 }
 
-pub async fn start(setup: &Setup, dir: &Path, listener: TcpListener) -> Outcome<impl Node> {
+pub async fn start(
+    setup: &Setup,
+    dir: &Path,
+    listener: TcpListener,
+    log: impl Log,
+) -> Outcome<impl Node> {
     let config = Config {
         id: setup.id,
         heartbeat_tick: 1,
@@ -101,7 +123,7 @@ pub async fn start(setup: &Setup, dir: &Path, listener: TcpListener) -> Outcome<
     let driver = Driver {
         node,
         machine: Machine::default(),
-        log: Log::create(dir)?,
+        log,
         outbox: Outbox::connect(setup).await?,
         handle: handle.clone(),
         dir: dir.to_owned(),
@@ -130,7 +152,7 @@ pub async fn start(setup: &Setup, dir: &Path, listener: TcpListener) -> Outcome<
     Ok(handle)
 }
 
-impl Driver {
+impl<L: Log> Driver<L> {
     async fn run(mut self, mut events: UnboundedReceiver<Event>) -> Outcome {
         let mut queued = Vec::new();
         while 0 < events.recv_many(&mut queued, usize::MAX).await {
@@ -170,27 +192,23 @@ impl Driver {
         for entry in committed.iter().filter(|entry| !entry.data.is_empty()) {
             self.machine.apply(&entry.data, &self.handle.client);
         }
-        let mut record = Vec::new();
-        self.node.store().wl().append(ready.entries())?;
-        for entry in ready.entries() {
-            entry.write_length_delimited_to_vec(&mut record)?;
-        }
+        let entries = ready.take_entries();
+        self.node.store().wl().append(&entries)?;
         if let Some(state) = ready.hs() {
             self.node.store().wl().set_hardstate(state.clone());
-            // A new commit index alone needs no write.
-            if ready.must_sync() {
-                state.write_length_delimited_to_vec(&mut record)?;
-            }
         }
+        // A new commit index alone needs no write.
+        let state = ready.hs().filter(|_| ready.must_sync()).cloned();
         let number = ready.number();
         let messages = ready.take_persisted_messages();
         self.node.advance_append_async(ready);
-        if record.is_empty() && self.unpersisted == 0 {
+        if entries.is_empty() && state.is_none() && self.unpersisted == 0 {
             self.on_persisted(number, messages)?;
         } else {
             self.unpersisted += 1;
             let handle = self.handle.clone();
-            self.log.append(record, move || handle.send(Event::Persisted(number, messages)));
+            let on_durable = move || handle.send(Event::Persisted(number, messages));
+            self.log.append(entries, state, on_durable)?;
         }
         committed.last().map_or(Ok(()), |last| self.on_applied(last.index))
     }
@@ -223,6 +241,7 @@ impl Driver {
             let matched = self.node.raft.prs().iter().map(|(_, progress)| progress.matched);
             purged = matched.fold(purged, u64::min);
         }
+        self.log.purge(purged)?;
         Ok(self.node.store().wl().compact(purged)?)
     }
 }
