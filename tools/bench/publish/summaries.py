@@ -102,13 +102,14 @@ def durable(tables: list[Table]) -> list[Table]:
     (table,) = tables
     runs: dict[tuple[str, str, str], dict[str, Row]] = {}
     for row in table:
-        runs.setdefault((row["Delay, ms"], row["Bytes"], row["Load"]), {})[row["Library"]] = row
+        runs.setdefault((row["Environment"], row["Bytes"], row["Load"]), {})[row["Library"]] = row
     summary = []
-    for (delay, size, load), libraries in runs.items():
-        rows = [libraries[name] for name in ("kontiki", "openraft", "raft-rs")]
+    for (environment, size, load), libraries in runs.items():
+        rows = [libraries[name] for name in ("kontiki", "openraft-raft-log", "raft-rs-engine")]
         columns = ("Commands/s", "p50, µs", "p99, µs", "CPU, µs")
         figures = {name: " / ".join(row[name] for row in rows) for name in columns}
-        summary.append({"Delay, ms": delay, "Bytes": size, "Load": load, "Ratio": rows[0]["Ratio"]} | figures)
+        ratios = select(libraries["kontiki"], "Ratio", "Ratio to bare")
+        summary.append({"Environment": environment, "Bytes": size, "Load": load} | ratios | figures)
     return [summary]
 
 

@@ -139,11 +139,16 @@ class Summaries(unittest.TestCase):
         self.assertEqual(self.rows("throughput", rates + latencies), expected)
 
     def test_durable_figures_are_in_the_order_that_the_page_states(self):
-        header = "Delay, ms|Bytes|Load|Library|Commands/s|p50, µs|p99, µs|CPU, µs|Ratio"
-        rows = ["raft-rs|3|6|9|12|1.00", "kontiki|1|4|7|10|0.33", "openraft|2|5|8|11|0.67"]
-        loads = ["1", "10/s"]
-        output = table(header, *(f"0|8|{load}|{row}" for load in loads for row in rows))
-        expected = [f"0|8|{load}|0.33|1 / 2 / 3|4 / 5 / 6|7 / 8 / 9|10 / 11 / 12" for load in loads]
+        header = "Environment|Bytes|Load|Library|Commands/s|p50, µs|p99, µs|CPU, µs|Ratio|Ratio to bare"
+        rows = [
+            "raft-rs|4|0|0|0|1.33|1.00",
+            "raft-rs-engine|3|6|9|12|1.00|0.75",
+            "kontiki|1|4|7|10|0.33|0.25",
+            "openraft-raft-log|2|5|8|11|0.67|0.50",
+        ]
+        runs = ["slow-disks|8|1", "injected|8|1", "injected|8|10/s"]
+        output = table(header, *(f"{workload}|{row}" for workload in runs for row in rows))
+        expected = [f"{workload}|0.33|0.25|1 / 2 / 3|4 / 5 / 6|7 / 8 / 9|10 / 11 / 12" for workload in runs]
         self.assertEqual(self.rows("durable", output), expected)
 
     def test_the_worst_snapshot_is_found_across_units(self):

@@ -182,10 +182,11 @@ def main() -> None:
     argparse.ArgumentParser(description=__doc__).parse_args()
     os.chdir(Path(__file__).resolve().parents[3])
     try:
-        if missing := [name for name in ("cargo", "git", "go", "strace") if not shutil.which(name)]:
+        programs = ("cargo", "git", "go", "losetup", "mkfs.ext4", "strace")
+        if missing := [name for name in programs if not shutil.which(name)]:
             raise Failure(f"install {', '.join(missing)}, and rerun this command")
         if os.geteuid() != 0:
-            raise Failure("limiting the disk's bandwidth requires root")
+            raise Failure("limiting and emulating disks requires root")
         update()
     except (Failure, OSError) as error:
         sys.exit(f"error: {error}")

@@ -1,30 +1,45 @@
 //! Runs three node processes, and checks and combines their reports.
 
 use std::{
-    env, fs,
-    io::BufReader,
+    fs,
     net::{SocketAddr, TcpListener},
-    path::Path,
-    process::{Child, ChildStdout, Command, Stdio},
+    path::{Path, PathBuf},
+    process::Command,
     time::Duration,
 };
 
-use serde::{Serialize, de::DeserializeOwned};
+use serde::de::DeserializeOwned;
+use tempfile::TempDir;
 
 use kontiki_test_support::proxy::{Link, Proxy};
 
 use crate::{
     Library, Outcome,
     load::{Load, Report, Workload},
-    node::{self, Setup},
+    node::Setup,
+    process::Process,
     sync_delay::sync_delay_wrapper,
 };
 
-pub struct Run {
+/// The file to which `strace` logs a node's syncs.
+const TRACE: &str = "strace";
+
+/// The disks and links of three nodes.
+pub struct Machines {
+    /// A directory on the disk of each node.
+    pub dirs: [PathBuf; 3],
+    /// Added to each round trip.
+    pub link_delay: Duration,
+    /// Added to each sync.
+    pub sync_delay: Duration,
+}
+
+pub struct Run<'a> {
+    /// A build of this benchmark, which runs the nodes.
+    pub program: &'a Path,
     pub library: Library,
     pub workload: Workload,
-    /// Added to each round trip and each sync.
-    pub delay: Duration,
+    pub machines: &'a Machines,
 }
 
 /// The figures of all three nodes together.
@@ -33,22 +48,21 @@ pub struct Measured {
     pub p50_micros: f64,
     pub p99_micros: f64,
     pub cpu_micros: f64,
-    /// Only known with a delay, which `strace` injects.
+    /// Only known with a sync delay, which `strace` injects.
     pub syncs_per_command: Option<f64>,
     pub encodings: f64,
 }
 
-impl Run {
-    pub fn measure(&self, parent: &Path) -> Outcome<Measured> {
-        let dir = tempfile::tempdir_in(parent)?;
-        let mut nodes = Vec::new();
-        for id in 1..=3 {
-            nodes.push(Process::start(&dir.path().join(id.to_string()), self.delay)?);
-        }
+impl Run<'_> {
+    pub fn measure(&self) -> Outcome<Measured> {
+        let dirs = self.machines.dirs.iter().map(tempfile::tempdir_in);
+        let dirs = dirs.collect::<Result<Vec<_>, _>>()?;
+        let nodes = dirs.iter().map(|dir| self.start_node(dir.path()));
+        let mut nodes = nodes.collect::<Outcome<Vec<_>>>()?;
         let mut addresses: Vec<SocketAddr> = receive_all(&mut nodes)?;
         let mut proxies = Vec::new();
-        if !self.delay.is_zero() {
-            let link = Link { round_trip: self.delay, megabits_per_second: None };
+        if !self.machines.link_delay.is_zero() {
+            let link = Link { round_trip: self.machines.link_delay, megabits_per_second: None };
             for address in &mut addresses {
                 let proxy = Proxy::start(TcpListener::bind("127.0.0.1:0")?, *address, link)?;
                 *address = proxy.address();
@@ -61,11 +75,11 @@ impl Run {
         }
         receive_all::<()>(&mut nodes)?;
 
-        let syncs_before = count_syncs(dir.path());
+        let syncs_before = count_syncs(&dirs);
         nodes.iter_mut().try_for_each(|node| node.send(&self.workload))?;
         let reports: Vec<Report> = receive_all(&mut nodes)?;
         let total: u64 = reports.iter().map(|report| report.total).sum();
-        let syncs = count_syncs(dir.path()).zip(syncs_before);
+        let syncs = count_syncs(&dirs).zip(syncs_before);
         let syncs_per_command = syncs.map(|(after, before)| (after - before) as f64 / total as f64);
         // A lone caller's commands cannot share a sync, and each needs one on a majority.
         if self.workload.load == Load::Callers(1)
@@ -76,6 +90,17 @@ impl Run {
         nodes.iter_mut().try_for_each(|node| node.send(&total))?;
         receive_all::<()>(&mut nodes)?;
         combine(&reports, syncs_per_command)
+    }
+
+    fn start_node(&self, dir: &Path) -> Outcome<Process> {
+        let data = dir.join("data");
+        fs::create_dir(&data)?;
+        let mut words = sync_delay_wrapper(self.machines.sync_delay)?;
+        if !words.is_empty() {
+            words.push(format!("--output={}", dir.join(TRACE).display()).into());
+        }
+        words.extend([self.program.into(), "--node".into(), data.into()]);
+        Process::start(Command::new(&words[0]).args(&words[1..]))
     }
 }
 
@@ -99,48 +124,13 @@ fn combine(reports: &[Report], syncs_per_command: Option<f64>) -> Outcome<Measur
 }
 
 /// Counts the calls of `fsync` and `fdatasync` that `strace` has logged, if it runs.
-fn count_syncs(dir: &Path) -> Option<usize> {
-    let count = |id| {
-        Some(fs::read_to_string(dir.join(format!("{id}.strace"))).ok()?.matches("sync(").count())
+fn count_syncs(dirs: &[TempDir]) -> Option<usize> {
+    let count = |dir: &TempDir| {
+        Some(fs::read_to_string(dir.path().join(TRACE)).ok()?.matches("sync(").count())
     };
-    (1..=3).map(count).sum()
+    dirs.iter().map(count).sum()
 }
 
 fn receive_all<T: DeserializeOwned>(nodes: &mut [Process]) -> Outcome<Vec<T>> {
-    let receive = |process: &mut Process| {
-        node::receive(&mut process.output).map_err(|_| "a node has stopped".into())
-    };
-    nodes.iter_mut().map(receive).collect()
-}
-
-/// A node, which is killed when this is dropped.
-struct Process {
-    child: Child,
-    output: BufReader<ChildStdout>,
-}
-
-impl Process {
-    fn start(dir: &Path, sync_delay: Duration) -> Outcome<Self> {
-        fs::create_dir(dir)?;
-        let mut words = sync_delay_wrapper(sync_delay)?;
-        if !words.is_empty() {
-            words.push(format!("--output={}.strace", dir.display()).into());
-        }
-        words.extend([env::current_exe()?.into(), "--node".into(), dir.into()]);
-        let mut command = Command::new(&words[0]);
-        let mut child =
-            command.args(&words[1..]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-        let output = BufReader::new(child.stdout.take().expect("it is piped"));
-        Ok(Self { child, output })
-    }
-
-    fn send(&mut self, message: &impl Serialize) -> Outcome {
-        node::send(self.child.stdin.as_mut().expect("it is piped"), message)
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        self.child.kill().and_then(|()| self.child.wait()).ok(); // it may have exited
-    }
+    nodes.iter_mut().map(|node| node.receive().map_err(|_| "a node has stopped".into())).collect()
 }

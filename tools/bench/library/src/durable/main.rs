@@ -7,19 +7,31 @@ mod cluster;
 mod load;
 mod node;
 mod peers;
+mod process;
+mod slow_disks;
 mod state;
 #[path = "../../../server/src/cluster/sync_delay.rs"]
 mod sync_delay;
+mod table;
 mod with_kontiki;
 
-use std::{error::Error, num::NonZeroUsize, path::PathBuf, process::ExitCode, time::Duration};
+use std::{
+    array, env,
+    error::Error,
+    num::{NonZeroU16, NonZeroUsize},
+    path::PathBuf,
+    process::ExitCode,
+    time::Duration,
+};
 
 use clap::{Parser, ValueEnum};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    cluster::{Measured, Run},
+    cluster::{Machines, Run},
     load::{Load, Workload},
+    slow_disks::SlowDisks,
+    table::Series,
 };
 
 type Outcome<T = ()> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
@@ -47,15 +59,35 @@ struct Args {
     /// Numbers of concurrent callers, or fixed rates such as 3000/s
     #[arg(long, value_delimiter = ',', default_value = "1,256,3000/s")]
     loads: Vec<Load>,
-    /// Milliseconds that are added to each round trip and each sync; above 0, this needs strace
-    #[arg(long, value_delimiter = ',', default_value = "0,1")]
-    delays: Vec<u16>,
+    /// The disks and links of the nodes
+    #[arg(long, value_enum, value_delimiter = ',', default_value = "slow-disks,injected,loopback")]
+    environments: Vec<Environment>,
+    /// The delay of the environments that have one, in milliseconds
+    #[arg(long, default_value = "1")]
+    delay_ms: NonZeroU16,
     /// The libraries to compare
-    #[arg(long, value_enum, value_delimiter = ',', default_value = "kontiki,openraft,raft-rs")]
+    #[arg(long, value_enum, value_delimiter = ',')]
+    #[arg(default_value = "kontiki,openraft-raft-log,raft-rs-engine,openraft,raft-rs")]
     libraries: Vec<Library>,
+    /// This program as another commit builds it; adds a row for its Kontiki
+    #[arg(long, value_name = "PATH")]
+    baseline: Option<PathBuf>,
     /// Run one node, which the parent process controls
     #[arg(long, hide = true)]
     node: bool,
+    /// Serve the storage of the slow disks to the parent process
+    #[arg(long, hide = true)]
+    disk_storage: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, ValueEnum)]
+enum Environment {
+    /// The disk of DIR, and no delay
+    Loopback,
+    /// The disk of DIR, and a delay in each round trip and each sync; needs strace
+    Injected,
+    /// Journaled ext4 on disks with 0.9 ms per write, and a delay in each round trip; needs root
+    SlowDisks,
 }
 
 #[derive(Clone, Copy, PartialEq, ValueEnum, Serialize, Deserialize)]
@@ -65,25 +97,30 @@ enum Library {
     KontikiSecret,
     /// Kontiki with a shared secret, on an HTTP port
     KontikiSharedPort,
+    /// openraft on Databend's log
+    OpenraftRaftLog,
+    /// raft-rs on TiKV's log
+    RaftRsEngine,
+    /// openraft on a minimal log, which cannot be recovered
     Openraft,
+    /// raft-rs on a minimal log, which cannot be recovered
     RaftRs,
 }
 
-impl Library {
-    fn name(self) -> &'static str {
-        match self {
-            Self::Kontiki => "kontiki",
-            Self::KontikiSecret => "kontiki-secret",
-            Self::KontikiSharedPort => "kontiki-shared-port",
-            Self::Openraft => "openraft",
-            Self::RaftRs => "raft-rs",
-        }
-    }
+/// Returns the value as it is written on the command line.
+fn name_of(value: &impl ValueEnum) -> String {
+    value.to_possible_value().expect("no value is skipped").get_name().to_owned()
 }
 
 fn main() -> ExitCode {
     let args = Args::parse();
-    let outcome = if args.node { node::run(&args.dir) } else { compare(&args) };
+    let outcome = if args.node {
+        node::run(&args.dir)
+    } else if args.disk_storage {
+        slow_disks::serve_storage(&args.dir)
+    } else {
+        compare(&args)
+    };
     if let Err(error) = &outcome {
         eprintln!("error: {error}");
     }
@@ -91,65 +128,61 @@ fn main() -> ExitCode {
 }
 
 fn compare(args: &Args) -> Outcome {
-    println!(
-        "\n| Delay, ms | Bytes | Load | Library | Commands/s | p50, µs | p99, µs | CPU, µs | Syncs | Encodings | Ratio | min to max |"
-    );
-    println!("| --- | --- | --- | --- | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: |");
-    for &delay in &args.delays {
+    if !args.dir.is_dir() {
+        return Err(format!("{} is not a directory", args.dir.display()).into());
+    }
+    if let Some(baseline) = args.baseline.as_ref().filter(|baseline| !baseline.is_file()) {
+        return Err(format!("the baseline {} is not a file", baseline.display()).into());
+    }
+    let needs_slow_disks = args.environments.contains(&Environment::SlowDisks);
+    let slow_disks = needs_slow_disks.then(|| SlowDisks::mount(&args.dir)).transpose()?;
+    println!("\n{}", table::HEADER);
+    for &environment in &args.environments {
+        let machines = machines(args, environment, slow_disks.as_ref());
         for bytes in &args.bytes {
             for &load in &args.loads {
                 let window = Duration::from_millis(args.millis);
-                compare_at(args, delay, Workload { bytes: bytes.get(), load, window })?;
+                let workload = Workload { bytes: bytes.get(), load, window };
+                let series = measure(args, &machines, workload)?;
+                print!("{}", table::rows(&name_of(&environment), workload, &series));
             }
         }
     }
     Ok(())
 }
 
-/// Alternates between the libraries. The ratio is relative to the faster of openraft and raft-rs.
-fn compare_at(args: &Args, delay_ms: u16, workload: Workload) -> Outcome {
-    let delay = Duration::from_millis(delay_ms.into());
-    let mut results: Vec<_> = args.libraries.iter().map(|library| (*library, Vec::new())).collect();
-    for _ in 0..args.rounds.get() {
-        for (library, runs) in &mut results {
-            let run = Run { library: *library, workload, delay };
-            runs.push(
-                run.measure(&args.dir).map_err(|error| format!("{}: {error}", library.name()))?,
-            );
+fn machines(args: &Args, environment: Environment, slow_disks: Option<&SlowDisks>) -> Machines {
+    let delay = Duration::from_millis(args.delay_ms.get().into());
+    let loopback = Machines {
+        dirs: array::repeat(args.dir.clone()),
+        link_delay: Duration::ZERO,
+        sync_delay: Duration::ZERO,
+    };
+    match environment {
+        Environment::Loopback => loopback,
+        Environment::Injected => Machines { link_delay: delay, sync_delay: delay, ..loopback },
+        Environment::SlowDisks => {
+            let dirs = slow_disks.expect("they are mounted for this environment").dirs();
+            Machines { dirs, link_delay: delay, ..loopback }
         }
     }
-    let peers = results
-        .iter()
-        .filter(|(library, _)| matches!(library, Library::Openraft | Library::RaftRs));
-    let baseline = peers.map(|(_, runs)| median(runs, |run| run.rate)).fold(f64::NAN, f64::max);
-    for (library, runs) in results {
-        let rates = || runs.iter().map(|run| run.rate);
-        let syncs = median(&runs, |run| run.syncs_per_command.unwrap_or(f64::NAN));
-        println!(
-            "| {delay_ms} | {} | {} | {} | {:.0} | {:.0} | {:.0} | {:.1} | {} | {} | {} | {:.0} to {:.0} |",
-            workload.bytes,
-            workload.load,
-            library.name(),
-            median(&runs, |run| run.rate),
-            median(&runs, |run| run.p50_micros),
-            median(&runs, |run| run.p99_micros),
-            median(&runs, |run| run.cpu_micros),
-            or_dash(syncs),
-            median(&runs, |run| run.encodings),
-            or_dash(median(&runs, |run| run.rate) / baseline),
-            rates().fold(f64::NAN, f64::min),
-            rates().fold(f64::NAN, f64::max),
-        );
+}
+
+/// Alternates between the libraries, because the speed of a machine changes over minutes.
+fn measure(args: &Args, machines: &Machines, workload: Workload) -> Outcome<Vec<Series>> {
+    let this_build = env::current_exe()?;
+    let mut contenders = Vec::new();
+    if let Some(baseline) = &args.baseline {
+        contenders.push((baseline, Series::new("baseline".to_owned(), Library::Kontiki)));
     }
-    Ok(())
-}
-
-fn median(runs: &[Measured], figure: impl Fn(&Measured) -> f64) -> f64 {
-    let mut figures: Vec<f64> = runs.iter().map(figure).collect();
-    figures.sort_by(f64::total_cmp);
-    figures[figures.len() / 2]
-}
-
-fn or_dash(figure: f64) -> String {
-    if figure.is_nan() { "-".to_owned() } else { format!("{figure:.2}") }
+    for &library in &args.libraries {
+        contenders.push((&this_build, Series::new(name_of(&library), library)));
+    }
+    for _ in 0..args.rounds.get() {
+        for (program, series) in &mut contenders {
+            let run = Run { program, library: series.library, workload, machines };
+            series.rounds.push(run.measure().map_err(|error| format!("{}: {error}", series.name))?);
+        }
+    }
+    Ok(contenders.into_iter().map(|(_, series)| series).collect())
 }

@@ -3,15 +3,17 @@
 //! ```text
 //!   its address ─►  ◄─ Setup     ready ─►  ◄─ Workload     Report ─►  ◄─ all commands     applied ─►
 //! ```
+//!
+//! With `--baseline`, the node is a build of another commit, so these messages must stay compatible.
 
 use std::{
-    io::{self, Read, Write},
+    io,
     net::{SocketAddr, TcpListener},
     path::Path,
     time::Duration,
 };
 
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde::{Deserialize, Serialize};
 use tokio::{
     runtime::Builder,
     task::spawn_blocking,
@@ -21,6 +23,7 @@ use tokio::{
 use crate::{
     Library, Outcome, load,
     peers::{disk, with_openraft, with_raft_rs},
+    process::{receive, send},
     state::{self, Put},
     with_kontiki,
 };
@@ -58,6 +61,14 @@ pub fn run(dir: &Path) -> Outcome {
                 let log = with_openraft::DurableLog::create(dir)?;
                 serve(with_openraft::start(&setup, dir, listener, log).await?, &setup).await
             }
+            Library::OpenraftRaftLog => {
+                let log = with_openraft::ChunkedLog::create(dir)?;
+                serve(with_openraft::start(&setup, dir, listener, log).await?, &setup).await
+            }
+            Library::RaftRsEngine => {
+                let log = with_raft_rs::EngineLog::create(dir)?;
+                serve(with_raft_rs::start(&setup, dir, listener, log).await?, &setup).await
+            }
             Library::RaftRs => {
                 let log = disk::Log::create(dir)?;
                 serve(with_raft_rs::start(&setup, dir, listener, log).await?, &setup).await
@@ -89,13 +100,4 @@ async fn until(what: &str, holds: impl Fn() -> bool) -> Outcome {
         }
     };
     timeout(TIMEOUT, wait).await.map_err(|_| format!("timed out: {what}").into())
-}
-
-pub fn send(mut to: impl Write, message: &impl Serialize) -> Outcome {
-    to.write_all(&rmp_serde::to_vec(message)?)?;
-    Ok(to.flush()?)
-}
-
-pub fn receive<T: DeserializeOwned>(from: impl Read) -> Outcome<T> {
-    Ok(rmp_serde::from_read(from)?)
 }

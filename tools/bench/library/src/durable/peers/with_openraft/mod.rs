@@ -3,6 +3,7 @@
 #[path = "../../../with_openraft/memory_log.rs"]
 mod memory_log;
 mod network;
+mod on_raft_log;
 mod storage;
 
 use std::{collections::BTreeSet, fmt, net::TcpListener, path::Path, sync::Arc};
@@ -13,8 +14,8 @@ use openraft::{
 };
 use serde::{Deserialize, Serialize};
 
-pub use self::storage::DurableLog;
 use self::{network::Network, storage::StateMachine};
+pub use self::{on_raft_log::ChunkedLog, storage::DurableLog};
 use super::{entries_per_snapshot, sessions::Client};
 use crate::{
     Outcome,

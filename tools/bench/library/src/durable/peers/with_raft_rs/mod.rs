@@ -3,6 +3,7 @@
 //! `MemStorage` serves all reads, as the entry cache of a deployed node does.
 
 mod bare;
+mod on_raft_engine;
 
 use std::{
     net::TcpListener,
@@ -23,6 +24,7 @@ use raft::{
 };
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
 
+pub use self::on_raft_engine::EngineLog;
 use super::{
     disk, entries_per_snapshot,
     net::{self, Outbox},
