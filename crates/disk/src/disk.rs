@@ -198,6 +198,18 @@ pub trait DiskFile: fmt::Debug + Send + Sync + 'static {
         Err(io::ErrorKind::Unsupported.into())
     }
 
+    /// Returns the number of the file's names. The log overwrites a purged segment only if that is 1,
+    /// so a wrapper should forward this method.
+    ///
+    /// # Errors
+    ///
+    /// Returns any I/O error from the file system. The default implementation returns
+    /// `Unsupported`, as does [`RealDisk`](crate::RealDisk) on Windows.
+    #[doc(alias = "nlink", alias = "hard_link")]
+    fn link_count(&self) -> io::Result<u64> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
     /// Evicts a byte range from the page cache. Return `Ok` only if the next read of synced data in
     /// the whole pages of that range comes from the disk. A full node relies on this to verify its
     /// newest snapshot before it removes the fallback.

@@ -27,6 +27,11 @@ pub const FRAME_USER_BYTES: usize = 40;
 /// bytes, which may be empty or complete.
 pub(crate) const SECTOR: u64 = 512;
 
+/// The encoder makes each tail word differ from zero in this many bits, and from the old word of its
+/// sector in a recycled segment. Two would do for zero, but a sector that ends with such a word must be
+/// zeroed before its segment is recycled.
+pub(crate) const DISTANCE_MIN: u32 = 3;
+
 const WORD: usize = 8;
 pub(crate) const FRAME_VERSION: u8 = 1;
 const PADDING: u8 = 0xA5;
@@ -90,6 +95,22 @@ pub fn encode_frame(
     salt: u32,
     buf: &mut Vec<u8>,
 ) -> Encoded {
+    // If the client does not know the salt, the probability that no mask fits is below 2^-60. The
+    // frame is still valid then, but its corruption may be mistaken for a torn write.
+    try_encode_frame(spec, offset, chain, salt, &[], buf)
+        .unwrap_or_else(|| apply_mask(spec, chain, salt, u8::MAX, buf))
+}
+
+/// Encodes a frame with the lowest mask that fits, for a segment whose sectors have `old_words`. If
+/// there is none, the payload is only padded.
+pub(crate) fn try_encode_frame(
+    spec: &FrameSpec,
+    offset: u64,
+    chain: u32,
+    salt: u32,
+    old_words: &[u64],
+    buf: &mut Vec<u8>,
+) -> Option<Encoded> {
     assert!(spec.kind != 0, "frame kind 0 is reserved for unwritten space");
     let len = buf.len().next_multiple_of(FRAME_ALIGN);
     buf.resize(len, PADDING);
@@ -98,24 +119,30 @@ pub fn encode_frame(
     buf[8..16].copy_from_slice(&spec.seq.to_le_bytes());
     buf[16..56].copy_from_slice(&spec.user);
 
-    let fitting = (0..=u8::MAX).find(|&mask| has_distinct_tails(buf, offset, pattern(salt, mask)));
-    // If the client does not know the salt, the probability that no mask fits is below 2^-60. The
-    // frame is still valid then, but its corruption may be mistaken for a torn write.
-    let mut mask = fitting.unwrap_or(u8::MAX);
-    loop {
-        unmask(salt, mask, &mut buf[FRAME_ALIGN..]);
-        buf[56..60].copy_from_slice(&[spec.kind, spec.flags, mask, FRAME_VERSION]);
-        let header_crc = header_crc(salt, buf);
-        buf[60..64].copy_from_slice(&header_crc.to_le_bytes());
-        let crc = crc32c::crc32c_append(chain, &buf[8..]);
-        if crc != 0 || mask == u8::MAX {
-            buf[4..8].copy_from_slice(&crc.to_le_bytes());
-            return Encoded { crc, mask };
+    (0..=u8::MAX).find_map(|mask| {
+        if !has_distinct_tails(buf, offset, pattern(salt, mask), old_words) {
+            return None;
         }
-        // With a zero checksum, the first word could have only one bit set. Try the next mask.
+        let encoded = apply_mask(spec, chain, salt, mask, buf);
+        let header_tail = word_at(buf, FRAME_ALIGN - WORD);
+        // With a zero checksum, the first word could have only one bit set.
+        if encoded.crc != 0 && is_new(header_tail, offset + FRAME_ALIGN as u64, old_words) {
+            return Some(encoded);
+        }
         unmask(salt, mask, &mut buf[FRAME_ALIGN..]);
-        mask += 1;
-    }
+        None
+    })
+}
+
+/// Masks the payload, and writes the header fields that depend on the mask.
+fn apply_mask(spec: &FrameSpec, chain: u32, salt: u32, mask: u8, buf: &mut [u8]) -> Encoded {
+    unmask(salt, mask, &mut buf[FRAME_ALIGN..]);
+    buf[56..60].copy_from_slice(&[spec.kind, spec.flags, mask, FRAME_VERSION]);
+    let header_crc = header_crc(salt, buf);
+    buf[60..64].copy_from_slice(&header_crc.to_le_bytes());
+    let crc = crc32c::crc32c_append(chain, &buf[8..]);
+    buf[4..8].copy_from_slice(&crc.to_le_bytes());
+    Encoded { crc, mask }
 }
 
 /// Removes the mask from payload bytes. `bytes` must start at a multiple of 8 within the payload.
@@ -143,11 +170,20 @@ fn pattern(salt: u32, mask: u8) -> u64 {
     z ^ (z >> 31)
 }
 
-/// Returns whether every tail word would have at least two bits set under this pattern.
-fn has_distinct_tails(frame: &[u8], offset: u64, pattern: u64) -> bool {
+/// Returns whether every tail word of the payload would be far from zero and from its old word under
+/// this pattern.
+fn has_distinct_tails(frame: &[u8], offset: u64, pattern: u64, old_words: &[u64]) -> bool {
     tail_words(frame, offset)
-        .filter(|&(at, _)| FRAME_ALIGN <= at) // a header's last word always qualifies
-        .all(|(_, word)| 2 <= (word ^ pattern).count_ones())
+        .filter(|&(at, _)| FRAME_ALIGN <= at) // a header's last word always has two bits set
+        .map(|(at, word)| (word ^ pattern, offset + (at + WORD) as u64))
+        .all(|(word, end)| DISTANCE_MIN <= word.count_ones() && is_new(word, end, old_words))
+}
+
+/// Returns whether the word that ends at the offset `end` leaves its sector visible.
+fn is_new(word: u64, end: u64, old_words: &[u64]) -> bool {
+    let sector = usize::try_from((end - 1) / SECTOR).ok().filter(|_| end.is_multiple_of(SECTOR));
+    let old_word = sector.and_then(|sector| old_words.get(sector));
+    old_word.is_none_or(|&old| old == 0 || DISTANCE_MIN <= (word ^ old).count_ones())
 }
 
 /// Returns whether a sector of this frame is unwritten or only partly written.

@@ -36,6 +36,7 @@ mod permissions;
 mod platform;
 mod real;
 mod reclaim;
+mod recycled;
 mod retry;
 mod salvage;
 mod scan;
@@ -63,6 +64,7 @@ pub use {
     },
     growth::first_segment_bytes,
     memory::Call,
+    recycled::{Erasure, Recycled, RecycledFile, RecyclingPool},
     retry::{spawn_thread, wait_out},
     salvage::{Salvage, SalvagedFrame},
     scan::{Scan, Tail, read_around},

@@ -212,6 +212,11 @@ impl DiskFile for RealFile {
         wait_out("allocate a file", || platform::allocate(&self.file, len))
     }
 
+    #[cfg(unix)]
+    fn link_count(&self) -> io::Result<u64> {
+        platform::link_count(&self.file)
+    }
+
     #[cfg(target_os = "linux")]
     fn try_uncache(&self, offset: u64, len: u64) -> io::Result<()> {
         platform::uncache(&self.file, offset, len)

@@ -6,7 +6,7 @@
 
 use std::path::Path;
 
-use crate::{ByteReader, DiskError, DiskFile};
+use crate::{ByteReader, DiskError, DiskFile, frame::SECTOR, recycled::table_bytes};
 
 /// The size of the segment header. It fills a page, so appending a frame never rewrites it.
 pub const SEGMENT_HEADER_BYTES: u64 = 4096;
@@ -15,6 +15,8 @@ pub const SEGMENT_HEADER_BYTES: u64 = 4096;
 pub const SEGMENT_USER_BYTES: usize = 40;
 
 const SEGMENT_VERSION: u32 = 1;
+/// The version of a recycled segment.
+const RECYCLED_VERSION: u32 = 2;
 const ENCODED_BYTES: usize = 100;
 
 /// No disk can write this many frames, so a header with a larger sequence number is invalid.
@@ -32,7 +34,7 @@ pub struct SegmentHeader {
     pub salt: u32,
     /// The segment number, one greater than that of the previous segment.
     pub seq: u64,
-    /// The file length in bytes.
+    /// The file length in bytes, without the table of a recycled segment.
     pub bytes: u64,
     /// The sequence number of the last frame before this segment.
     pub prev_frame_seq: u64,
@@ -49,15 +51,23 @@ impl SegmentHeader {
     /// Encodes the header, without the zero padding that fills its page.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
+        self.encode_as(SEGMENT_VERSION, 0)
+    }
+
+    pub(crate) fn encode_recycled(&self, table_crc: u32) -> Vec<u8> {
+        self.encode_as(RECYCLED_VERSION, table_crc)
+    }
+
+    fn encode_as(&self, version: u32, table_crc: u32) -> Vec<u8> {
         let mut buf = Vec::with_capacity(ENCODED_BYTES);
         buf.extend_from_slice(&self.magic);
-        buf.extend_from_slice(&SEGMENT_VERSION.to_le_bytes());
+        buf.extend_from_slice(&version.to_le_bytes());
         buf.extend_from_slice(&self.salt.to_le_bytes());
         buf.extend_from_slice(&self.seq.to_le_bytes());
         buf.extend_from_slice(&self.bytes.to_le_bytes());
         buf.extend_from_slice(&self.prev_frame_seq.to_le_bytes());
         buf.extend_from_slice(&self.prev_frame_crc.to_le_bytes());
-        buf.extend_from_slice(&[0; 4]);
+        buf.extend_from_slice(&table_crc.to_le_bytes());
         buf.extend_from_slice(&self.store.to_le_bytes());
         buf.extend_from_slice(&self.user);
         let crc = crc32c::crc32c(&buf);
@@ -72,25 +82,66 @@ impl SegmentHeader {
     /// Returns [`DiskError::Damaged`] if the header is corrupt or does not match the file length,
     /// and [`DiskError::Version`] if it has a newer format.
     pub fn read(file: &dyn DiskFile, path: &Path, magic: SegmentMagic) -> Result<Self, DiskError> {
+        Self::read_up_to(SEGMENT_VERSION, file, path, magic).map(|(header, _)| header)
+    }
+
+    /// Like [`read`](Self::read), for a log that recycles segments. If the file has a table, this also
+    /// returns its checksum for [`RecycledFile::open`](crate::RecycledFile::open).
+    ///
+    /// # Errors
+    ///
+    /// See [`read`](Self::read).
+    pub fn read_recyclable(
+        file: &dyn DiskFile,
+        path: &Path,
+        magic: SegmentMagic,
+    ) -> Result<(Self, Option<u32>), DiskError> {
+        Self::read_up_to(RECYCLED_VERSION, file, path, magic)
+    }
+
+    fn read_up_to(
+        supported: u32,
+        file: &dyn DiskFile,
+        path: &Path,
+        magic: SegmentMagic,
+    ) -> Result<(Self, Option<u32>), DiskError> {
         let len = file.len().map_err(DiskError::io("stat", path))?;
         if len < SEGMENT_HEADER_BYTES {
             return Err(DiskError::damaged(path, len, "segment header is truncated"));
         }
         let mut bytes = [0; ENCODED_BYTES];
         file.read_at(0, &mut bytes).map_err(DiskError::io("read", path))?;
-        let header = Self::decode(&bytes, path, magic)?;
-        if header.bytes != len {
+        let (header, table_crc) = Self::decode(&bytes, path, magic, supported)?;
+        // A recycled segment loses its table when its old contents have been erased.
+        let table_crc = table_crc.filter(|_| header.leaves_table(len));
+        if table_crc.is_none() && header.bytes != len {
             let what = format!("file length is {len} bytes, expected {}", header.bytes);
             return Err(DiskError::damaged(path, len.min(header.bytes), what));
         }
-        Ok(header)
+        Ok((header, table_crc))
+    }
+
+    /// Returns where the table begins, if `content` is a recycled segment that has one.
+    pub(crate) fn table_offset(content: &[u8]) -> Option<u64> {
+        let magic = *content.first_chunk()?;
+        let decoded = Self::decode(content.first_chunk()?, Path::new(""), magic, RECYCLED_VERSION);
+        let (header, table_crc) = decoded.ok()?;
+        (table_crc.is_some() && header.leaves_table(content.len() as u64)).then_some(header.bytes)
+    }
+
+    /// Returns whether a file of `len` bytes consists of this segment and its table.
+    fn leaves_table(&self, len: u64) -> bool {
+        (SEGMENT_HEADER_BYTES..=u32::MAX.into()).contains(&self.bytes)
+            && self.bytes.is_multiple_of(SECTOR)
+            && self.bytes + table_bytes(self.bytes) == len
     }
 
     fn decode(
         bytes: &[u8; ENCODED_BYTES],
         path: &Path,
         magic: SegmentMagic,
-    ) -> Result<Self, DiskError> {
+        supported: u32,
+    ) -> Result<(Self, Option<u32>), DiskError> {
         let bad = |what: &str| DiskError::damaged(path, 0, what);
         let (covered, crc) = bytes.split_at(ENCODED_BYTES - 4);
         if crc != crc32c::crc32c(covered).to_le_bytes() {
@@ -105,26 +156,27 @@ impl SegmentHeader {
             let bytes = reader.u64()?;
             let prev_frame_seq = reader.u64()?;
             let prev_frame_crc = reader.u32()?;
-            reader.bytes(4)?;
+            let table_crc = reader.u32()?;
             let store = reader.u64()?;
             let user = reader.array()?;
             let magic = found_magic;
             Some((
                 version,
+                table_crc,
                 Self { magic, salt, seq, bytes, prev_frame_seq, prev_frame_crc, store, user },
             ))
         };
-        let (version, header) = parse().ok_or_else(|| bad("segment header is too short"))?;
+        let (version, table_crc, header) =
+            parse().ok_or_else(|| bad("segment header is too short"))?;
         if SEQ_MAX < header.prev_frame_seq {
             return Err(bad("previous frame number is out of range"));
         }
         if header.magic != magic {
             return Err(bad("wrong magic number for a segment"));
         }
-        if version != SEGMENT_VERSION {
-            let (path, supported) = (path.to_owned(), SEGMENT_VERSION);
-            return Err(DiskError::Version { path, found: version, supported });
+        if !(SEGMENT_VERSION..=supported).contains(&version) {
+            return Err(DiskError::Version { path: path.to_owned(), found: version, supported });
         }
-        Ok(header)
+        Ok((header, (version == RECYCLED_VERSION).then_some(table_crc)))
     }
 }

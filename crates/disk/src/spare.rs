@@ -109,7 +109,8 @@ impl Spare {
         header: &SegmentHeader,
     ) -> Result<Arc<dyn DiskFile>, DiskError> {
         assert_eq!(header.bytes, self.bytes(), "the header must match the file length");
-        if let Err(error) = self.spare.rename_to_segment(disk, path, header) {
+        let SpareFile { file, path: from, .. } = &self.spare;
+        if let Err(error) = rename_to_segment(disk, &**file, from, path, &header.encode()) {
             if matches!(error, DiskError::NoSpace { .. }) {
                 self.pool.put_back(self.spare);
             }
@@ -121,19 +122,18 @@ impl Spare {
     }
 }
 
-impl SpareFile {
-    /// Writes and syncs the header, and then renames the file. The rename is not yet durable.
-    fn rename_to_segment(
-        &self,
-        disk: &dyn Disk,
-        path: &Path,
-        header: &SegmentHeader,
-    ) -> Result<(), DiskError> {
-        let own = &self.path;
-        self.file.write_at(0, &header.encode()).map_err(DiskError::making("write", own))?;
-        self.file.sync_data().map_err(DiskError::making("sync", own))?;
-        disk.rename(own, path).map_err(DiskError::making("rename", own))
-    }
+/// Writes and syncs the header of the file at `from`, and then renames it. The rename is not yet
+/// durable.
+pub(crate) fn rename_to_segment(
+    disk: &dyn Disk,
+    file: &dyn DiskFile,
+    from: &Path,
+    to: &Path,
+    header: &[u8],
+) -> Result<(), DiskError> {
+    file.write_at(0, header).map_err(DiskError::making("write", from))?;
+    file.sync_data().map_err(DiskError::making("sync", from))?;
+    disk.rename(from, to).map_err(DiskError::making("rename", from))
 }
 
 impl SparePool {
@@ -224,6 +224,19 @@ impl SparePool {
     /// disk to other files. [`take`](Self::take) still creates a spare if it needs one.
     pub fn set_paused(&self, is_paused: bool) {
         self.shared.is_paused.store(is_paused, Ordering::Relaxed);
+    }
+
+    pub(crate) fn disk(&self) -> &dyn Disk {
+        &*self.shared.disk
+    }
+
+    pub(crate) fn dir(&self) -> &Path {
+        &self.shared.dir
+    }
+
+    /// Returns the size that segments grow to on this disk.
+    pub(crate) fn largest_bytes(&self) -> u64 {
+        self.shared.sizes.round_down(self.shared.size_limit.load(Ordering::Relaxed))
     }
 
     fn growth(&self) -> Growth {

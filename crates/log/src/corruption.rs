@@ -203,7 +203,8 @@ impl CorruptLog<'_> {
         record: &FrameSpec,
     ) -> Result<(), LogError> {
         let old = self.disk.open(source).map_err(LogError::io("open", source))?;
-        let mut header = SegmentHeader::read(&*old, source, MAGIC)?;
+        // The copy is never a recycled segment, and intact frames can be read without a view.
+        let (mut header, _) = SegmentHeader::read_recyclable(&*old, source, MAGIC)?;
         // The position of the old seal has no space for both a record and a new seal.
         header.bytes = header.bytes.max(at.offset + 2 * FRAME_ALIGN as u64);
         let mut frame = vec![0; FRAME_ALIGN];

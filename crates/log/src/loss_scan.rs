@@ -6,7 +6,9 @@
 //! kept only if all later records are accounted for and none overwrites it, or if it is known to be
 //! committed and so cannot have been overwritten.
 
-use kontiki_disk::{FrameSpec, SegmentHeader, find_survivors};
+use std::sync::Arc;
+
+use kontiki_disk::{DiskFile, FrameSpec, RecycledFile, SegmentHeader, find_survivors};
 use kontiki_raft::{HardState, Index};
 
 use crate::{
@@ -90,9 +92,16 @@ impl LossScan {
     ) -> Result<(), LogError> {
         let path = segment::path(corrupt.segments_dir, number);
         let file = corrupt.disk.open(&path).map_err(LogError::io("open", &path))?;
-        let header = SegmentHeader::read(&*file, &path, MAGIC)
-            .ok()
-            .filter(|header| segment::check_identity(header, &path, number, corrupt.store).is_ok());
+        let header =
+            SegmentHeader::read_recyclable(&*file, &path, MAGIC).ok().filter(|(header, _)| {
+                segment::check_identity(header, &path, number, corrupt.store).is_ok()
+            });
+        // Without the view, old contents count as unknown data. Old headers have another salt.
+        let view = header.as_ref().and_then(|(header, table_crc)| {
+            RecycledFile::open(Arc::clone(&file), &path, header, (*table_crc)?).ok()
+        });
+        let file: &dyn DiskFile = view.as_ref().map_or(&*file, |view| view);
+        let header = header.map(|(header, _)| header);
         self.is_complete &= header.is_some();
         if let Some(start) = header.as_ref().and_then(|header| SegmentStart::decode(&header.user)) {
             self.observe(start.last.index, start.hard_state);
@@ -105,7 +114,7 @@ impl LossScan {
             Some(intact_end) => (intact_end.seq, intact_end.offset),
             None => (self.next_seq.saturating_sub(1), kontiki_disk::SEGMENT_HEADER_BYTES),
         };
-        let found = find_survivors(&*file, &path, salt, seq, from)?;
+        let found = find_survivors(file, &path, salt, seq, from)?;
         for frame in &found.frames {
             self.record(frame);
         }

@@ -6,13 +6,16 @@
 //! `docs/internals/log-format.md`, "Recovery".
 
 use std::{
+    collections::BTreeMap,
     mem,
     ops::RangeInclusive,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
-use kontiki_disk::{Disk, DiskError, FRAME_ALIGN, Scan, SegmentHeader, Tail, encode_frame};
+use kontiki_disk::{
+    Disk, DiskError, Erasure, FRAME_ALIGN, RecycledFile, Scan, SegmentHeader, Tail,
+};
 use kontiki_raft::{HardState, Index, Membership, StoreId};
 
 use crate::{
@@ -20,6 +23,7 @@ use crate::{
     end::LogEnd,
     entries::Entries,
     record,
+    recycling::Unerased,
     replay::Replay,
     segment::{self, MAGIC, Segment},
 };
@@ -32,6 +36,8 @@ pub struct RecoveryReport {
     pub is_new: bool,
     /// The number of segment files.
     pub segments: usize,
+    /// The number of recycled segments that still have old contents.
+    pub recycled_segments: usize,
     /// The number of intact records, including those whose entries were later overwritten.
     pub records: u64,
     /// The number of entries in the log.
@@ -85,6 +91,8 @@ pub(crate) struct Recovery {
     pub(crate) current: Arc<Segment>,
     pub(crate) current_bytes: u64,
     pub(crate) tail: Tail,
+    /// The recycled segments that have old contents.
+    pub(crate) unerased: BTreeMap<u32, Unerased>,
     pub(crate) report: RecoveryReport,
 }
 
@@ -200,6 +208,7 @@ impl Recovery {
         dir: &Path,
         start_segment: u32,
     ) -> Result<(), LogError> {
+        self.unerased = self.unerased.split_off(&start_segment);
         let entries = &mut self.entries;
         let kept = entries.segments.split_off(&start_segment);
         let leftovers = mem::replace(&mut entries.segments, kept);
@@ -216,6 +225,9 @@ impl Recovery {
 /// Cleans up after a crash, and makes the recovered state durable.
 fn complete(mut replay: Replay, mut ends: Vec<SegmentEnd>) -> Result<Recovery, LogError> {
     let last = ends.pop().expect("at least one segment exists");
+    let sealed = ends.iter().filter_map(|end| end.unerased(Some(end.seal_end())));
+    let unerased: BTreeMap<_, _> = sealed.chain(last.unerased(None)).collect();
+    replay.report.recycled_segments = unerased.len();
     if let Some(end) = ends.last().filter(|end| !end.is_sealed) {
         wipe(&end.segment, &end.tail)?;
         let seal = end.seal.as_ref().expect("an unsealed segment has a computed seal");
@@ -240,6 +252,7 @@ fn complete(mut replay: Replay, mut ends: Vec<SegmentEnd>) -> Result<Recovery, L
         current: last.segment,
         current_bytes: last.bytes,
         tail: last.tail,
+        unerased,
         report: replay.report,
     })
 }
@@ -252,12 +265,19 @@ fn open_segment(
 ) -> Result<(Arc<Segment>, SegmentHeader), LogError> {
     let path = segment::path(dir, number);
     let file = disk.open(&path).map_err(LogError::io("open", &path))?;
-    let header = SegmentHeader::read(&*file, &path, MAGIC)?;
+    let (header, table_crc) = SegmentHeader::read_recyclable(&*file, &path, MAGIC)?;
     segment::check_identity(&header, &path, number, store)?;
     if u32::try_from(header.bytes).is_err() {
         return Err(LogError::damaged(&path, 0, "segment exceeds the maximum size"));
     }
-    Ok((Arc::new(Segment { number, path, file, salt: header.salt }), header))
+    let segment = match table_crc {
+        Some(table_crc) => {
+            let view = RecycledFile::open(file, &path, &header, table_crc)?;
+            Segment::recycled(number, path, view, header.salt)
+        }
+        None => Segment::new(number, path, file, header.salt),
+    };
+    Ok((Arc::new(segment), header))
 }
 
 /// The state at the end of a segment.
@@ -284,12 +304,17 @@ pub(crate) struct Seal {
 impl Seal {
     /// Builds the seal that follows `tail`. It depends only on the preceding log, so recovery can
     /// recompute a missing seal.
-    pub(crate) fn new(tail: &Tail, salt: u32, hard_state: HardState, next_index: Index) -> Self {
+    pub(crate) fn new(
+        segment: &Segment,
+        tail: &Tail,
+        hard_state: HardState,
+        next_index: Index,
+    ) -> Self {
         let seq = tail.seq + 1;
         let spec = record::mark(record::SEAL, seq, hard_state, next_index);
         let mut bytes = vec![0; FRAME_ALIGN];
-        let crc = encode_frame(&spec, tail.offset, tail.crc, salt, &mut bytes).crc;
-        Self { bytes, seq, crc }
+        let encoded = segment.encode(&spec, tail, &mut bytes).expect("a seal has no payload");
+        Self { bytes, seq, crc: encoded.crc }
     }
 }
 
@@ -313,6 +338,16 @@ impl SegmentEnd {
             return Err(LogError::damaged(&self.segment.path, self.tail.offset, what));
         }
         Ok(())
+    }
+
+    /// Returns where the seal ends, once a missing one has been written.
+    fn seal_end(&self) -> u64 {
+        self.tail.offset + self.seal.as_ref().map_or(0, |seal| seal.bytes.len() as u64)
+    }
+
+    fn unerased(&self, sealed_at: Option<u64>) -> Option<(u32, Unerased)> {
+        let unerased = Unerased { erasure: Erasure::new(self.bytes), sealed_at };
+        self.segment.recycled.is_some().then_some((self.segment.number, unerased))
     }
 
     const fn has_frames(&self) -> bool {

@@ -114,10 +114,9 @@ impl Replay {
             self.report.bytes += (PAYLOAD_AT + frame.payload.len()) as u64;
         }
         let tail = scan.finish().map_err(|error| at_end(self, error))?;
-        self.entries.segments.insert(segment.number, Arc::clone(&segment));
+        self.entries.segments.insert(segment.number, segment.raw());
         let next_index = self.entries.last().index.next();
-        let seal =
-            (!is_sealed).then(|| Seal::new(&tail, segment.salt, self.hard_state, next_index));
+        let seal = (!is_sealed).then(|| Seal::new(&segment, &tail, self.hard_state, next_index));
         Ok(SegmentEnd { segment, bytes, tail, is_sealed, last_frame, seal })
     }
 

@@ -1,11 +1,15 @@
 //! Segment files: their names and header contents.
 
 use std::{
+    io,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
-use kontiki_disk::{ByteReader, DiskFile, SEGMENT_USER_BYTES, SegmentHeader, SegmentMagic};
+use kontiki_disk::{
+    ByteReader, DiskFile, Encoded, FrameSpec, RecycledFile, SEGMENT_USER_BYTES, SegmentHeader,
+    SegmentMagic, Tail, encode_frame,
+};
 use kontiki_raft::{EntryId, HardState, StoreId};
 
 use crate::{
@@ -25,6 +29,49 @@ pub(crate) struct Segment {
     pub(crate) path: PathBuf,
     pub(crate) file: Arc<dyn DiskFile>,
     pub(crate) salt: u32,
+    /// The same as `file`, if that is the view of a recycled segment.
+    pub(crate) recycled: Option<Arc<RecycledFile>>,
+}
+
+impl Segment {
+    /// Creates a segment whose unwritten sectors are zero.
+    pub(crate) fn new(number: u32, path: PathBuf, file: Arc<dyn DiskFile>, salt: u32) -> Self {
+        Self { number, path, file, salt, recycled: None }
+    }
+
+    pub(crate) fn recycled(number: u32, path: PathBuf, view: RecycledFile, salt: u32) -> Self {
+        let view = Arc::new(view);
+        Self { number, path, file: Arc::clone(&view) as _, salt, recycled: Some(view) }
+    }
+
+    /// Returns the segment without its view. Readers need only written frames, so a sealed segment
+    /// keeps no table in memory.
+    pub(crate) fn raw(&self) -> Arc<Self> {
+        let file = self.recycled.as_ref().map_or(&self.file, |view| view.raw());
+        Arc::new(Self::new(self.number, self.path.clone(), Arc::clone(file), self.salt))
+    }
+
+    /// Encodes the frame that follows `tail`. Returns `None` if it needs a segment that is not
+    /// recycled.
+    pub(crate) fn encode(
+        &self,
+        spec: &FrameSpec,
+        tail: &Tail,
+        buf: &mut Vec<u8>,
+    ) -> Option<Encoded> {
+        match &self.recycled {
+            Some(view) => view.encode_frame(spec, tail.offset, tail.crc, self.salt, buf),
+            None => Some(encode_frame(spec, tail.offset, tail.crc, self.salt, buf)),
+        }
+    }
+
+    /// Writes the frame that follows the last durable one.
+    pub(crate) fn append(&self, offset: u64, frame: &mut Vec<u8>) -> io::Result<()> {
+        match &self.recycled {
+            Some(view) => view.append(offset, frame),
+            None => self.file.write_at(offset, frame),
+        }
+    }
 }
 
 /// The user bytes of a segment header: the state of the log at the start of the segment. They

@@ -193,6 +193,10 @@ impl DiskFile for HookedFile {
         self.hooks.allocate(&*self.file, len)
     }
 
+    fn link_count(&self) -> io::Result<u64> {
+        self.file.link_count()
+    }
+
     fn try_uncache(&self, offset: u64, len: u64) -> io::Result<()> {
         self.hooks.on_uncache(offset, len)
     }

@@ -201,6 +201,19 @@ impl SimDisk {
         state.inode_at(path).volatile.clone()
     }
 
+    /// Like [`content`](Self::content), but without the old contents and the table of a recycled
+    /// segment. Its last nonzero byte is then the last one that was written.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the file does not exist.
+    #[must_use]
+    pub fn written_content(&self, path: &Path) -> Vec<u8> {
+        let mut content = self.content(path);
+        crate::recycled::hide_old_contents(&mut content);
+        content
+    }
+
     /// Flips one bit of a file, both on disk and in the page cache.
     ///
     /// # Panics
@@ -412,6 +425,10 @@ impl DiskFile for SimFile {
 
     fn allocate(&self, len: u64) -> io::Result<()> {
         self.state()?.allocate(self.inode, len)
+    }
+
+    fn link_count(&self) -> io::Result<u64> {
+        Ok(self.state()?.names.values().filter(|inode| **inode == self.inode).count() as u64)
     }
 
     /// Reads always see injected corruption, so there is nothing to evict.

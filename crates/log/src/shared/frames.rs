@@ -117,7 +117,7 @@ impl SegmentMaker {
         let (header, path) =
             (self.header((number, seq), spare.bytes()), segment::path(&self.dir, number));
         let file = spare.become_segment(&*self.disk, &path, &header)?;
-        let segment = Arc::new(Segment { number, path, file, salt: header.salt });
+        let segment = Arc::new(Segment::new(number, path, file, header.salt));
         index.lock().segments.insert(number, (Arc::clone(&segment), header.bytes));
         self.resize_spares(number, header.bytes, index);
         Ok(Position::start(segment, header.bytes, seq))

@@ -204,7 +204,7 @@ impl SharedLog {
     /// Returns the handle that preallocates segments from another thread.
     #[must_use]
     pub fn spares(&self) -> SpareMaker {
-        SpareMaker { pool: self.frames.maker.spares.clone() }
+        SpareMaker { pool: self.frames.maker.spares.clone(), purged: None }
     }
 
     /// Returns the current disk usage.

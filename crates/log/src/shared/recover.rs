@@ -116,7 +116,7 @@ impl Recovery<'_> {
                 (None, first.map(|frame| frame.spec.seq.saturating_sub(1)))
             }
         };
-        let segment = Arc::new(Segment { number, path, file, salt });
+        let segment = Arc::new(Segment::new(number, path, file, salt));
         self.index.segments.insert(number, (Arc::clone(&segment), bytes));
         Ok(Opened { segment, header, prev_seq })
     }

@@ -93,7 +93,7 @@ impl Rewrite {
         };
         let header = maker.header((number, seq), 0);
         let path = segment::path(&maker.dir, number);
-        let segment = Arc::new(Segment { number, path, file, salt: header.salt });
+        let segment = Arc::new(Segment::new(number, path, file, header.salt));
         let remaining = index.lock().pinning(number).map(|(id, _)| (id, Index::ZERO)).collect();
         let position = Position::start(segment, u32::MAX.into(), seq);
         Ok(Self { index, sources, header, position, remaining, copies: BTreeMap::new() })

@@ -6,7 +6,7 @@
 
 use std::{fs, io::Write as _, path::Path, sync::Arc};
 
-use kontiki_disk::RealDisk;
+use kontiki_disk::{Disk, RealDisk, sim::SimDisk};
 use kontiki_log::{IdentityRequest, KnownPeers, Log, LogOptions, Snapshots};
 use kontiki_raft::{
     Bytes, Entry, EntryId, HardState, Index, Membership, NodeId, Payload, SnapshotMeta, StoreId,
@@ -127,6 +127,10 @@ fn command(bytes: &[u8]) -> Payload {
 }
 
 fn open(dir: &Path) -> Log {
+    open_on(Arc::new(RealDisk), dir)
+}
+
+fn open_on(disk: Arc<dyn Disk>, dir: &Path) -> Log {
     let request = IdentityRequest {
         cluster: 0xC1,
         node: NodeId(1),
@@ -135,7 +139,7 @@ fn open(dir: &Path) -> Log {
     };
     let options =
         LogOptions { segment_bytes: 8 << 10, spares: 3, seed: 7, ..LogOptions::default() };
-    Log::open(Arc::new(RealDisk), dir, &request, options).expect("open the log").0
+    Log::open(disk, dir, &request, options).expect("open the log").0
 }
 
 /// Writes a log with a record of every kind. Returns the contents of its first two segments, which
@@ -207,6 +211,7 @@ fn examples() -> Vec<(&'static str, String)> {
     let mut examples = first_segment(&first);
     examples.extend(later_segments(&second, &third));
     examples.extend(damage(&first));
+    examples.extend(recycled());
     let membership = [&MEMBERSHIP[..], &[NO_OUTGOING]].concat();
     let identity = [("cluster", 8, Hex), ("node", 8, Number), ("store", 8, Hex)];
     examples.push((
@@ -278,6 +283,33 @@ fn damage(first: &[u8]) -> Vec<(&'static str, String)> {
     vec![
         ("cut", render(records(&left)[2], &RECORD)),
         ("damaged", render(&marker, &[&SMALL_FILE[..], &range, &[CRC]].concat())),
+    ]
+}
+
+/// Returns the header and the table of segment 4, which overwrites segment 2.
+fn recycled() -> Vec<(&'static str, String)> {
+    let disk = SimDisk::new();
+    let dir = Path::new("/n1");
+    let mut log = open_on(Arc::new(disk.clone()), dir);
+    log.recycling_gate().open();
+    for index in 1..=4 {
+        let entries = vec![entry(index, command(&[b'x'; 2500]))];
+        log.write([WriteBatch { entries, ..WriteBatch::default() }]).expect("no I/O error");
+        log.purge(EntryId::new(index, 5)).expect("no I/O error");
+        while log.spares().fill().expect("no I/O error") {}
+    }
+    let segment = disk.content(&dir.join("wal").join("0000000000000004.wal"));
+    let mut header = SEGMENT;
+    header[4] = ("file length without the table", 8, Number);
+    header[7] = ("crc of the table", 4, Hex);
+    let table = [
+        &[("sectors of the header: never hidden", 64, Nothing)][..],
+        &[("old last word of a sector", 8, Text); 5],
+        &[("sectors of zeros: never hidden", 24, Nothing)],
+    ];
+    vec![
+        ("recycled header", render(&segment[..100], &header)),
+        ("sector table", render(&segment[8192..], &table.concat())),
     ]
 }
 

@@ -13,6 +13,7 @@ mod log;
 mod members;
 mod memory;
 mod recovery;
+mod recycling;
 mod regressions;
 mod server;
 mod store;
@@ -83,6 +84,7 @@ pub fn all() -> impl Iterator<Item = &'static Mutant> {
         members::MUTANTS,
         recovery::MUTANTS,
         log::MUTANTS,
+        recycling::MUTANTS,
         store::MUTANTS,
         regressions::MUTANTS,
         server::MUTANTS,

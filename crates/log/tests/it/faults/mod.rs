@@ -8,6 +8,7 @@ mod force;
 mod growth;
 mod model;
 mod quarantine;
+mod recycling;
 mod snapshots;
 mod torture;
 mod writes;
@@ -44,6 +45,8 @@ fn the_log_matches_the_model_under_random_faults() {
             && 0 < seen.lost_writes
             && 0 < seen.kept_writes
             && 0 < seen.purged_segments
+            && 0 < seen.recycled_torn_tails
+            && 0 < seen.erasures
             && 0 < seen.truncations
             && 0 < seen.resets
             && 0 < seen.damaged

@@ -20,7 +20,7 @@ fn open(disk: &SimDisk, seed: u64) -> Result<(Log, Opened), LogError> {
     if seed % 2 == 1 {
         (options.segment_bytes, options.spares) = (32 << 10, 2);
     }
-    open_with_quarantine(disk, &options)
+    open_with_quarantine(disk, &options).inspect(|(log, _)| log.recycling_gate().open())
 }
 
 /// Coverage counters for a run.
@@ -31,6 +31,8 @@ pub(crate) struct Seen {
     pub(crate) lost_writes: u64,
     pub(crate) kept_writes: u64,
     pub(crate) purged_segments: u64,
+    pub(crate) recycled_torn_tails: u64,
+    pub(crate) erasures: u64,
     pub(crate) truncations: u64,
     pub(crate) resets: u64,
     pub(crate) damaged: u64,
@@ -47,6 +49,8 @@ impl Seen {
         self.lost_writes += other.lost_writes;
         self.kept_writes += other.kept_writes;
         self.purged_segments += other.purged_segments;
+        self.recycled_torn_tails += other.recycled_torn_tails;
+        self.erasures += other.erasures;
         self.truncations += other.truncations;
         self.resets += other.resets;
         self.damaged += other.damaged;
@@ -103,7 +107,9 @@ impl Torture {
     pub(crate) fn step(&mut self) {
         self.steps += 1;
         match self.rng.u64(..100) {
-            0..=52 => self.write_and_maybe_sync(),
+            0..=49 => self.write_and_maybe_sync(),
+            50..=51 => self.write_and_purge(),
+            52 => self.erase().expect("no fault is injected"),
             53..=57 => drop(self.log().record_end()), // may run into a scheduled fault
             58..=63 => self.sync(),
             64..=69 => self.purge(),
@@ -253,6 +259,21 @@ impl Torture {
         }
     }
 
+    /// Only a segment that this process has created is recycled, which takes a while without a restart.
+    fn write_and_purge(&mut self) {
+        for _ in 0..20 {
+            self.write_and_maybe_sync();
+            self.purge();
+            self.log().spares().fill().expect("space is available");
+        }
+    }
+
+    fn erase(&mut self) -> Result<(), LogError> {
+        self.seen.erasures += u64::from(self.log().erase_purged()?);
+        self.all_is_durable();
+        Ok(())
+    }
+
     fn purge_upto(&mut self) -> (EntryId, EntryId) {
         self.remember_entries();
         let before = self.latest().start;
@@ -314,6 +335,8 @@ impl Torture {
                 result.map(|start| self.expected.purged(start))
             } else if self.percent(20) {
                 self.log().spares().fill().map(drop)
+            } else if self.percent(5) {
+                self.erase()
             } else {
                 let written = self.write();
                 // A write makes all earlier writes durable.
@@ -382,6 +405,8 @@ impl Torture {
         let found = Model::observe(&log, &opened);
         self.check_corruption(&opened);
         self.seen.torn_tails += u64::from(opened.report.torn_tail.is_some());
+        let torn_in = opened.report.torn_tail.as_ref().map(|torn| self.disk.content(&torn.path));
+        self.seen.recycled_torn_tails += u64::from(torn_in.is_some_and(|content| content[8] == 2));
         self.seen.completed_rolls += u64::from(opened.report.completed_roll);
         self.check(&found);
 
@@ -432,7 +457,8 @@ impl Torture {
         let chosen =
             usize::try_from(self.rng.u64(..segments.len() as u64)).expect("the value is in range");
         let path = &segments[chosen];
-        let used = self.disk.content(path).iter().rposition(|&byte| byte != 0).unwrap_or(0) as u64;
+        let used =
+            self.disk.written_content(path).iter().rposition(|&byte| byte != 0).unwrap_or(0) as u64;
         let header = self.percent(10) || used < 4096;
         let bits = if header { 0..=799 } else { 4096 * 8..=used * 8 };
         self.disk.flip_bit(path, self.rng.u64(bits));
