@@ -49,7 +49,7 @@ def test_etcd_exits(guarded: Member) -> None:
 
 
 def test_the_release_starts_in_a_guarded_directory(member: Member, released: Command) -> None:
-    member.start(kontiki("serve")).put("a")
+    member.start(kontiki("serve"), "--feature-level-max=6").put("a")
     member.stop()
     assert member.start(released).values() == {"a": "1"}
     member.stop()

@@ -114,7 +114,7 @@ def test_a_correct_old_cluster_enforces_tls(cluster: Cluster) -> None:
 def test_a_correct_cluster_upgrades_and_downgrades(cluster: Cluster, released: Command) -> None:
     flags = cluster.authority.trust_flags + cluster.authority.certificate_flags
     start_all(cluster.members, released, *flags)
-    cluster.roll(kontiki("serve"), *flags)
+    cluster.roll(kontiki("serve"), *flags, "--feature-level-max=6")
     cluster.roll(released, *flags)
 
 

@@ -16,14 +16,14 @@ def history(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 
 
-def write(member: Member, history: str) -> None:
+def write(member: Member, history: str, *flags: str) -> None:
     if history in ("old", "upgraded"):
         unpack_member(member)
     if history == "adopted":
         member.start(etcd()).put("a")
         member.stop()
     if history != "old":
-        member.start(adopting() if history == "adopted" else kontiki("serve")).put("a")
+        member.start(adopting() if history == "adopted" else kontiki("serve"), *flags).put("a")
         member.stop()
 
 
@@ -102,5 +102,5 @@ def test_the_log_of_another_member_does_not_replace_a_missing_one(member: Member
 @pytest.mark.parametrize("is_inside", [True, False], ids=["inside", "outside"])
 def test_a_downgrade_keeps_the_link(member: Member, released: Command, is_inside: bool) -> None:
     member.wal = member.data / "wal" if is_inside else member.lab.path("wal")
-    write(member, "upgraded")
+    write(member, "upgraded", "--feature-level-max=6")
     assert member.start(released).values() == {"a": "1"}

@@ -219,7 +219,8 @@ def aliases(kubelet: Kubelet) -> None:
     old = first.pod(2)
     stop_rollout_at(2)
     access = f"--set=kontiki.{CLIENTS_FROM},events.{OPEN}"
-    plane.helm("upgrade", "app", parent_chart("parent", CHART), "--reuse-values", access, "--timeout=10m")
+    pinned = "--set=kontiki.config.feature-level-max=6,events.config.feature-level-max=6"
+    plane.helm("upgrade", "app", parent_chart("parent", CHART), "--reuse-values", access, pinned, "--timeout=10m")
     until("the first new pod", lambda: first.pod(2) is not old and first.pod(2).is_serving())
     ids = first.ids()
     first.lose_volumes(2)

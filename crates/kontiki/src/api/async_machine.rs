@@ -54,6 +54,11 @@ pub trait AsyncStateMachine: Send + 'static {
         None
     }
 
+    /// See [`StateMachine::allows_log_recycling`].
+    fn allows_log_recycling(&self) -> bool {
+        true
+    }
+
     /// See [`StateMachine::follow_log`].
     fn follow_log(&mut self, log: DurableLog) -> bool {
         drop(log);
@@ -236,6 +241,10 @@ impl<M: AsyncStateMachine> StateMachine for BlockOn<M> {
 
     fn follow_log(&mut self, log: DurableLog) -> bool {
         self.0.follow_log(log)
+    }
+
+    fn allows_log_recycling(&self) -> bool {
+        self.0.allows_log_recycling()
     }
 
     fn needs_durable_log(command: &crate::Bytes) -> bool {

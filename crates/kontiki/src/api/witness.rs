@@ -88,6 +88,11 @@ impl StateMachine for Witness {
         Err(io::ErrorKind::Unsupported.into())
     }
 
+    /// A witness applies nothing, so it never learns that a rollback has become impossible.
+    fn allows_log_recycling(&self) -> bool {
+        false
+    }
+
     fn configure(mut builder: Builder<Self>) -> Builder<Self> {
         builder.is_witness = true;
         builder.log_options(LogOptions { segment_bytes: SEGMENT_BYTES, ..LogOptions::default() })

@@ -431,6 +431,10 @@ impl<A: Transactional<D>, D: Database> StateMachine for Persistent<A, D> {
         Some(self.syncer.durable())
     }
 
+    fn allows_log_recycling(&self) -> bool {
+        Rules::FOURTH <= self.state.rules
+    }
+
     fn load_owner(&mut self) -> io::Result<Option<StoreId>> {
         Ok(self.owner)
     }

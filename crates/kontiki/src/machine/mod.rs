@@ -150,6 +150,15 @@ pub trait StateMachine: Send + 'static {
         false
     }
 
+    /// Returns whether a standalone node may overwrite purged log segments, which makes large writes
+    /// faster. Kontiki 0.1.5 cannot open such a log, so return `false` while you may roll back to it.
+    ///
+    /// Called between batches until it returns `true`, which is the default.
+    #[doc(alias("recycle", "rollback"))]
+    fn allows_log_recycling(&self) -> bool {
+        true
+    }
+
     /// Returns whether a command is never [applied early](crate::Builder::apply_early), because
     /// applying it must store the state at once. Later entries wait with it.
     #[must_use]

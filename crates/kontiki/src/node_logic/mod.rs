@@ -23,6 +23,7 @@ pub use lifecycle::{
     retention::{discard_diverged, remove_fallback, remove_snapshots, remove_snapshots_upto},
     space::{SpaceSource, SpaceSources},
 };
+pub(crate) use log::worker::{ERASE_AFTER, IDLE_AFTER};
 pub use log::{
     reserve::SpacePressure,
     stored_read::{StoredEvent, StoredRead},

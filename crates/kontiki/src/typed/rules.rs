@@ -30,6 +30,7 @@ impl Rules {
 
     /// The rules of Kontiki 0.2.0. A `Db` applies transactions, and never takes a name in double quotes
     /// for a string. A panic in a SQL function or a collation counts as a panic of its command.
+    /// The log [recycles](crate::StateMachine::allows_log_recycling) its segments.
     pub const FOURTH: Self = Self(4);
 
     /// The newest rules that this release supports.

@@ -34,6 +34,7 @@ mod numbered;
 mod outcomes;
 mod persistent_sessions;
 mod rebuild;
+mod recycling;
 mod released;
 mod remote;
 mod reported_flushes;

@@ -8,6 +8,7 @@
 //! | level | features |
 //! | --- | --- |
 //! | 6 | everything that version 0.1.5 supports |
+//! | 7 | recycled log segments |
 
 use super::ConfigError;
 
@@ -15,7 +16,10 @@ use super::ConfigError;
 pub(crate) const LEVEL_MIN: u64 = 6;
 
 /// The highest level that this version supports.
-pub(crate) const LEVEL: u64 = 6;
+pub(crate) const LEVEL: u64 = 7;
+
+/// The level from which a member overwrites purged log segments.
+pub(crate) const LOG_RECYCLING: u64 = 7;
 
 /// The highest level that the previous release supports.
 pub(crate) const PREVIOUS_LEVEL: u64 = 6;

@@ -87,8 +87,10 @@ fn an_unmodified_etcd_client_works() {
 fn an_enabled_downgrade_lasts_until_it_is_cancelled() {
     run(async {
         let cluster = Cluster::configured(1, |_| {});
-        let start = async || {
-            let server = Server::start(cluster.config(0)).await.unwrap();
+        let start = async |feature_level_max| {
+            let mut options = ServerOptions::default();
+            options.feature_level_max = feature_level_max;
+            let server = Server::start_with(cluster.config(0), options).await.unwrap();
             assert!(server.ready().await);
             let client =
                 crate::harness::client::Client::connect(server.client_addresses()[0]).await;
@@ -105,7 +107,7 @@ fn an_enabled_downgrade_lasts_until_it_is_cancelled() {
         let refused = |why: &str| Err(why.to_owned());
         use DowngradeAction::{Cancel, Enable, Validate};
 
-        let (server, mut client) = start().await;
+        let (server, mut client) = start(Some(6)).await;
         let wrong = ask(&mut client, Validate, "3.4").await;
         assert_eq!(wrong, refused("invalid downgrade target version"));
         assert_eq!(ask(&mut client, Cancel, "").await, refused("no inflight downgrade job"));
@@ -115,14 +117,17 @@ fn an_enabled_downgrade_lasts_until_it_is_cancelled() {
         assert_eq!(again, refused("cluster has a downgrade job in progress"));
         server.shutdown().await.unwrap();
 
-        let (server, mut client) = start().await;
+        let (server, mut client) = start(None).await;
         let status: pb::StatusResponse =
             client.ask("Maintenance/Status", pb::StatusRequest {}).await.unwrap();
         let info = status.downgrade_info.unwrap();
         assert_eq!((info.enabled, info.target_version.as_str()), (true, "3.5.0"));
         ask(&mut client, Cancel, "").await.unwrap();
-        // The previous release supports the same levels as this version.
-        assert_eq!(ask(&mut client, Validate, "3.5").await, Ok("3.6".to_owned()));
+        // The level now rises beyond that of the previous release.
+        let refusal =
+            eventually("the level rises", async || ask(&mut client, Validate, "3.5").await.err())
+                .await;
+        assert!(refusal.starts_with("not capable: cannot downgrade"), "{refusal}");
         server.shutdown().await.unwrap();
     });
 }

@@ -3,7 +3,7 @@
 use std::{borrow::Borrow, mem, ops::RangeInclusive};
 
 use kontiki::{LogFailure, LogWriter};
-use kontiki_log::{Log, LogError};
+use kontiki_log::{Log, LogError, RecyclingGate};
 use kontiki_raft::{EntryId, HardState, Index, WriteBatch};
 
 /// A log and its unchecked operations.
@@ -89,6 +89,14 @@ impl LogWriter for WatchedLog {
 
     fn record_end(&mut self) -> Result<(), LogFailure> {
         Ok(self.log.record_end()?)
+    }
+
+    fn erase_purged(&mut self) -> Result<bool, LogFailure> {
+        Ok(self.log.erase_purged()?)
+    }
+
+    fn recycling_gate(&self) -> Option<RecyclingGate> {
+        Some(self.log.recycling_gate())
     }
 
     fn note_lost(&mut self, entries: RangeInclusive<Index>) -> Result<(), LogFailure> {

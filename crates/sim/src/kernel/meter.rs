@@ -136,6 +136,10 @@ impl DiskFile for MeteredFile {
         self.0.allocate(len).inspect(|()| self.1.add_disk_bytes(METADATA_BYTES))
     }
 
+    fn link_count(&self) -> io::Result<u64> {
+        self.0.link_count()
+    }
+
     fn try_uncache(&self, offset: u64, len: u64) -> io::Result<()> {
         self.0.try_uncache(offset, len)
     }

@@ -80,7 +80,7 @@ pub fn draw(seed: u64, kinds: &[Kind]) -> Scenario {
     let mut scenario = swarm::draw_for_application(seed, kinds);
     let mut rng = Draws::new(Dice::new(seed), Stream::Scenario, RNG_KEY);
     adapt_setup(&mut scenario.setup, &mut rng);
-    scenario.setup.has_versions = false; // there is only one feature level
+    scenario.setup.has_versions = false; // no command depends on the feature level
     scenario.trial = Trial::Server;
     scenario.clients = rng.within(2..=3);
     scenario.rest = rng.below(3);

@@ -179,6 +179,10 @@ impl ApplicationMachine for ServerMachine {
         self.machine.state_machine().follow_log(log)
     }
 
+    fn allows_log_recycling(&self) -> bool {
+        self.machine.state_machine().allows_log_recycling()
+    }
+
     fn is_blocked(&self) -> bool {
         self.machine.is_out_of_memory()
     }

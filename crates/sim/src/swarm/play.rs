@@ -517,6 +517,7 @@ impl Play {
         seen.store_flushes += world.store_flushes;
         seen.store_audits += world.store_audits;
         seen.damaged_stores += world.damaged_stores;
+        seen.recycled_restarts += world.recycled_restarts;
         seen.lost_states += world.lost_states;
         #[cfg(feature = "store")]
         {

@@ -58,6 +58,7 @@ seen! {
     destroyed "destroyed disks",
     damaged "bit flips",
     damaged_restarts "restarts with a corrupt log",
+    recycled_restarts "restarts with a recycled segment",
     repairs "repaired logs",
     set_back "disk rollbacks",
     told_lost "disk rollbacks detected",

@@ -135,6 +135,10 @@ pub(crate) trait ApplicationMachine: Any + fmt::Debug + Send {
         false
     }
 
+    fn allows_log_recycling(&self) -> bool {
+        true
+    }
+
     /// Whether it skips entries and snapshots for lack of memory.
     fn is_blocked(&self) -> bool {
         false

@@ -238,8 +238,8 @@ impl World {
         let disk = &self.nodes[place(id)].disk;
         let has_content = |path: &PathBuf| {
             ["wal", "snapshot", "store"].iter().any(|dir| is_in(path, dir))
-                && !is_end_marker(path)
-                && disk.content(path).iter().any(|&byte| byte != 0)
+                && !holds_no_data(path)
+                && disk.written_content(path).iter().any(|&byte| byte != 0)
         };
         let files: Vec<PathBuf> = disk.files().into_iter().filter(has_content).collect();
         let Some(count) = u64::try_from(files.len()).ok().filter(|&count| 0 < count) else {
@@ -247,7 +247,7 @@ impl World {
         };
         let path = &files[usize::try_from(random % count).unwrap_or_default()];
         // Nothing was written after the last non-zero byte.
-        let content = disk.content(path);
+        let content = disk.written_content(path);
         let used = content.iter().rposition(|&byte| byte != 0).map_or(0, |at| at + 1);
         let bits = u64::try_from(used).unwrap_or_default() * 8;
         let bit = (random >> 8) % bits.max(1);
@@ -261,11 +261,11 @@ impl World {
     pub(crate) fn rot_at_end(&mut self, id: NodeId, random: u64) -> bool {
         let disk = &self.nodes[place(id)].disk;
         let used = |path: &PathBuf| {
-            let content = disk.content(path);
+            let content = disk.written_content(path);
             content
                 .iter()
                 .rposition(|&byte| byte != 0)
-                .filter(|_| is_in(path, "wal") && !is_end_marker(path))
+                .filter(|_| is_in(path, "wal") && !holds_no_data(path))
         };
         let newest =
             disk.files().into_iter().filter_map(|path| Some((used(&path)?, path))).next_back();
@@ -283,7 +283,9 @@ impl World {
         let disk = &self.nodes[place(id)].disk;
         let is_segment = |path: &PathBuf| path.extension().is_some_and(|ending| ending == "wal");
         let Some(path) = disk.files().into_iter().rfind(is_segment) else { return };
-        let Some(last) = disk.content(&path).iter().rposition(|&byte| byte != 0) else { return };
+        let Some(last) = disk.written_content(&path).iter().rposition(|&byte| byte != 0) else {
+            return;
+        };
         disk.overwrite(&path, (last - last % 4096) as u64, &vec![0; last % 4096 + 1]);
         self.note_corruption(id, &path);
     }
@@ -326,9 +328,10 @@ pub(super) fn lose_power(disk: &crate::SimDisk, seed: u64) {
     disk.files().iter().filter(|it| is_in(it, "store")).for_each(|it| disk.limit_torn(it));
 }
 
-/// Corruption of this file loses no data.
-fn is_end_marker(path: &Path) -> bool {
-    path.ends_with("spare-end")
+/// Corruption of the end marker, or of a purged segment that waits for its reuse, loses no data.
+fn holds_no_data(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    name == "spare-end" || name.starts_with("recycled-")
 }
 
 fn is_in(path: &Path, dir: &str) -> bool {

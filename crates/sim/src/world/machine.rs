@@ -153,6 +153,10 @@ impl StateMachine for SimMachine {
         })
     }
 
+    fn allows_log_recycling(&self) -> bool {
+        self.application.as_ref().is_none_or(|application| application.allows_log_recycling())
+    }
+
     fn follow_log(&mut self, log: DurableLog) -> bool {
         if let Some(application) = &mut self.application {
             return application.follow_log(log);

@@ -221,6 +221,8 @@ pub struct World {
     pub(crate) damaged_stores: u64,
     /// State machines that had to be resynchronized from a peer.
     pub(crate) lost_states: u64,
+    /// The number of starts that found a recycled segment with old contents.
+    pub(crate) recycled_restarts: u64,
     pub(crate) versions: Versions,
     #[cfg(feature = "store")]
     pub(crate) watchers: Watchers,
@@ -290,6 +292,7 @@ impl World {
             store_audits: 0,
             damaged_stores: 0,
             lost_states: 0,
+            recycled_restarts: 0,
             versions: Versions::default(),
             #[cfg(feature = "store")]
             watchers: Watchers::new(dice, setup.watchers),

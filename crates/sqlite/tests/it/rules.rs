@@ -186,3 +186,13 @@ fn a_new_panic_hook_does_not_hide_the_panic_of_a_collation() {
     let error = apply(&mut machine, &["SELECT 'bad' < 'a' COLLATE fragile"]).unwrap_err();
     assert!(error.to_string().contains("planted"), "{error}");
 }
+
+#[test]
+fn the_log_is_recycled_only_under_rules_that_the_previous_release_lacks() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut machine = open(dir.path(), 1);
+    for (rules, is_allowed) in [(Rules::THIRD, false), (Rules::FOURTH, true)] {
+        switch_to(&mut machine, rules);
+        assert_eq!(machine.allows_log_recycling(), is_allowed);
+    }
+}

@@ -2,7 +2,7 @@
 //!
 //! Only a restored cluster elects its first leader without all founders.
 
-use super::{CURRENT_LEVEL, ask, until_level, until_level_at};
+use super::{CURRENT_LEVEL, LOWEST_LEVEL, ask, until_level, until_level_at};
 use crate::servers::{Servers, kontiki, run, shared, until};
 
 const ROOT: &str = "--user=root:secret";
@@ -48,13 +48,13 @@ async fn grant(servers: &Servers) -> String {
 }
 
 #[test]
-fn two_founders_reach_the_current_level_and_accept_a_late_founder() {
+fn two_founders_reach_the_lowest_level_and_accept_a_late_founder() {
     let _shared = shared();
     run(async {
         let mut servers = restored_founders().await;
         start(&mut servers, &[0, 1]).await;
         let lease = grant(&servers).await;
-        until_level_at(&servers, &[0, 1], CURRENT_LEVEL).await;
+        until_level_at(&servers, &[0, 1], LOWEST_LEVEL).await;
 
         start(&mut servers, &[2]).await;
         until_level(&servers, CURRENT_LEVEL).await;
@@ -69,7 +69,7 @@ fn two_founders_reach_the_current_level_and_accept_a_late_founder() {
 fn a_released_cluster_at_a_lower_level_upgrades_one_member_at_a_time() {
     const LIMIT: &str = "KONTIKI_FEATURE_LEVEL_MAX";
     let _shared = shared();
-    for (running, level_max) in [(&[0, 1][..], CURRENT_LEVEL), (&[0, 1, 2], 3)] {
+    for (running, level_max) in [(&[0, 1][..], LOWEST_LEVEL), (&[0, 1, 2], 3)] {
         run(Box::pin(async {
             let mut servers = restored_founders().await;
             for index in 0..3 {
@@ -85,7 +85,7 @@ fn a_released_cluster_at_a_lower_level_upgrades_one_member_at_a_time() {
             for &upgraded in running {
                 servers.stop(upgraded).await;
                 servers.set_program(upgraded, crate::servers::binary().as_ref());
-                servers.set_env(upgraded, LIMIT, CURRENT_LEVEL.to_string());
+                servers.set_env(upgraded, LIMIT, LOWEST_LEVEL.to_string());
                 start(&mut servers, &[upgraded]).await;
                 for &index in running {
                     servers.until_ready(index).await;
@@ -93,7 +93,7 @@ fn a_released_cluster_at_a_lower_level_upgrades_one_member_at_a_time() {
                     client_command(&servers, index, &["role", "add", &name, ROOT]);
                     client_command(&servers, index, &["put", &name, "v", "--lease", &lease, ROOT]);
                 }
-                if level_max < CURRENT_LEVEL && upgraded == 0 {
+                if level_max < LOWEST_LEVEL && upgraded == 0 {
                     let is_warning =
                         |line: &str| line.contains("holds back") && line.contains("n3");
                     until("the pinned member is logged", async || {
@@ -102,12 +102,12 @@ fn a_released_cluster_at_a_lower_level_upgrades_one_member_at_a_time() {
                     .await;
                 }
             }
-            until_level_at(&servers, running, CURRENT_LEVEL).await;
+            until_level_at(&servers, running, LOWEST_LEVEL).await;
             if running.len() < 3 {
                 // The late founder still runs the release.
                 start(&mut servers, &[2]).await;
             }
-            until_level(&servers, CURRENT_LEVEL).await;
+            until_level(&servers, LOWEST_LEVEL).await;
             let roles = client_command(&servers, 2, &["role", "list", ROOT]);
             assert_eq!(roles.matches('/').count(), running.len().pow(2), "{roles}");
         }));

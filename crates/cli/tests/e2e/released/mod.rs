@@ -17,7 +17,10 @@ use crate::{
 };
 
 /// The highest feature level of this build.
-const CURRENT_LEVEL: u64 = 6;
+const CURRENT_LEVEL: u64 = 7;
+
+/// The level that a cluster reaches even without one of its members.
+const LOWEST_LEVEL: u64 = 6;
 
 /// Longer than all servers together take to restart.
 const LEASE_SECONDS: i64 = 60;

@@ -8,7 +8,7 @@
 
 use std::fs;
 
-use super::{CURRENT_LEVEL, ask, unpack, until_level, until_level_at};
+use super::{CURRENT_LEVEL, LOWEST_LEVEL, ask, unpack, until_level, until_level_at};
 use crate::servers::{Servers, kontiki, run, shared};
 
 const ALL_KEYS: [&str; 5] = ["get", "--prefix", "", "-w", "json"];
@@ -101,7 +101,7 @@ impl Cluster {
     async fn assert_serves_without(&mut self, missing: usize) {
         let present: Vec<usize> = (0..3).filter(|&index| index != missing).collect();
         self.assert_serves(&present).await;
-        until_level_at(&self.servers, &present, CURRENT_LEVEL).await;
+        until_level_at(&self.servers, &present, LOWEST_LEVEL).await;
         self.assert_serves(&[missing]).await;
         until_level(&self.servers, CURRENT_LEVEL).await;
     }

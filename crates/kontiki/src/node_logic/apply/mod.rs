@@ -12,7 +12,7 @@ pub(super) mod stall;
 
 use std::{collections::VecDeque, fmt, io, ops::RangeInclusive, sync::Arc, time::Duration};
 
-use kontiki_log::{SnapshotSource, Snapshots};
+use kontiki_log::{RecyclingGate, SnapshotSource, Snapshots};
 use kontiki_raft::{
     Apply, Bytes, Entry, EntryId, Index, Membership, Payload, Rejection, SnapshotMeta, Term,
 };
@@ -185,6 +185,8 @@ pub struct Applier<S: StateMachine> {
     needs_maintenance: bool,
     has_failed: bool,
     cancellation: Cancellation,
+    /// The log's gate, until the state machine lets it open.
+    recycling_gate: Option<RecyclingGate>,
 }
 
 /// Work that is waiting for disk space.
@@ -244,7 +246,15 @@ impl<S: StateMachine> Applier<S> {
             needs_maintenance: false,
             has_failed: false,
             cancellation: Cancellation::default(),
+            recycling_gate: None,
         }
+    }
+
+    /// Opens the log's `gate` as soon as the state machine [allows](StateMachine::allows_log_recycling)
+    /// that.
+    pub(crate) fn with_recycling_gate(mut self, gate: Option<RecyclingGate>) -> Self {
+        self.recycling_gate = gate;
+        self
     }
 
     /// Returns the state machine. Buffered entries are not visible until [`flush`](Self::flush).
@@ -318,6 +328,10 @@ impl<S: StateMachine> Applier<S> {
     pub fn flush(&mut self, events: &mut Events<S>) {
         if self.has_failed {
             return;
+        }
+        let machine = &self.parts.machine;
+        if let Some(gate) = self.recycling_gate.take_if(|_| machine.allows_log_recycling()) {
+            gate.open();
         }
         if self.entries.is_empty() {
             let before = self.reported_durable;

@@ -88,6 +88,9 @@ pub const FULL_RETRY: Duration = Duration::from_millis(200);
 /// A log records its end after this long without a write.
 pub(crate) const IDLE_AFTER: Duration = Duration::from_secs(1);
 
+/// A log erases its purged data after this long without a write.
+pub(crate) const ERASE_AFTER: Duration = Duration::from_secs(60);
+
 /// The maximum size of the entries in one write. The rest waits for the next write, which keeps
 /// each sync to a few milliseconds on a typical disk.
 pub(crate) const WRITE_BYTES_MAX: usize = 8 << 20;
@@ -116,6 +119,16 @@ pub struct LogWorker<L> {
     has_grown: bool,
     /// When to record the end of the log, unless it grows first.
     idle_at: Option<Timestamp>,
+    erasure: Erasure,
+}
+
+/// When the log erases its purged data.
+#[derive(Clone, Copy, Debug)]
+enum Erasure {
+    /// The log has just been opened or has grown, which restarts the delay.
+    Postponed,
+    DueAt(Timestamp),
+    Done,
 }
 
 #[derive(Debug)]
@@ -144,6 +157,7 @@ impl<L: LogWriter> LogWorker<L> {
             bytes_since_maintenance: 0,
             has_grown: false,
             idle_at: None,
+            erasure: Erasure::Postponed,
         }
     }
 
@@ -216,7 +230,49 @@ impl<L: LogWriter> LogWorker<L> {
         self.idle_at
     }
 
-    /// Records the end of the log. Call this at shutdown.
+    /// Takes one step of erasing purged data once the log has not grown for `delay`. Call this before
+    /// waiting for a job, and again at the returned time.
+    pub(crate) fn erase_if_idle(&mut self, now: Timestamp, delay: Duration) -> Option<Timestamp> {
+        self.erasure = match self.erasure {
+            Erasure::Postponed => Erasure::DueAt(now + delay),
+            Erasure::DueAt(at) if at <= now => match self.erase_purged() {
+                Some(true) => Erasure::DueAt(now),
+                Some(false) => Erasure::Done,
+                None => Erasure::DueAt(now + delay),
+            },
+            waiting => waiting,
+        };
+        if let Erasure::DueAt(at) = self.erasure { Some(at) } else { None }
+    }
+
+    /// Returns whether more may remain to be erased, or `None` if the log cannot erase now.
+    fn erase_purged(&mut self) -> Option<bool> {
+        if self.has_failed {
+            return Some(false);
+        }
+        // A write that waits for space becomes durable only through `step`, which reports it.
+        if self.unsynced.is_some() {
+            return None;
+        }
+        let erased = self.log.erase_purged().inspect_err(|error| {
+            let error = crate::with_causes(&**error);
+            tracing::warn!(error, "cannot erase purged entries from the log's files");
+        });
+        erased.ok()
+    }
+
+    /// Records the end of the log, and erases its purged data. Call this at shutdown.
+    pub(crate) fn close(&mut self) {
+        self.record_end();
+        while self.erase_purged() == Some(true) {}
+    }
+
+    fn on_growth(&mut self) {
+        self.has_grown = true;
+        self.erasure = Erasure::Postponed;
+    }
+
+    /// Records the end of the log.
     pub fn record_end(&mut self) {
         if !self.has_failed
             && let Err(error) = self.log.record_end()
@@ -249,7 +305,7 @@ impl<L: LogWriter> LogWorker<L> {
         if let Some(Unsynced { ticket, last }) = self.unsynced.take() {
             match self.log.sync() {
                 Ok(()) => {
-                    self.has_grown = true;
+                    self.on_growth();
                     events.push(LogEvent::Persisted { ticket, last });
                 }
                 // Some file systems report a full disk only at sync time. Retry the sync later.
@@ -375,7 +431,7 @@ impl<L: LogWriter> LogWorker<L> {
     fn purge(&mut self, upto: EntryId, events: &mut Vec<LogEvent>) -> Result<(), Failed> {
         match self.log.purge(upto) {
             Ok(upto) => {
-                self.has_grown = true;
+                self.on_growth();
                 events.push(LogEvent::Purged { upto });
                 self.measure(false, events);
             }

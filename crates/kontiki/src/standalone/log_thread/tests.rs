@@ -21,6 +21,8 @@ struct Counts {
     purges_needed: usize,
     /// The number of syncs before each attempt to record the end. These attempts always fail.
     ends: Arc<Mutex<Vec<usize>>>,
+    /// The number of steps that remain to be erased.
+    unerased: Arc<Mutex<usize>>,
 }
 
 impl Counts {
@@ -53,6 +55,13 @@ impl LogWriter for Counts {
     fn record_end(&mut self) -> Result<(), LogFailure> {
         self.ends.lock().unwrap().push(self.get().1);
         Err("input/output error".into())
+    }
+
+    fn erase_purged(&mut self) -> Result<bool, LogFailure> {
+        let mut unerased = self.unerased.lock().unwrap();
+        let before = *unerased;
+        *unerased = before.saturating_sub(1);
+        Ok(0 < before)
     }
 }
 
@@ -149,6 +158,33 @@ fn the_end_is_recorded_once_after_an_idle_second() {
     assert_eq!(run(Some(LogJob::Probe), 9000), None);
     assert_eq!(run(writes.next(), 9000), Some(at(10_000)));
     assert_eq!(*log.ends.lock().unwrap(), [2]);
+}
+
+#[test]
+fn purged_data_is_erased_at_shutdown() {
+    let log = Counts { unerased: Arc::new(Mutex::new(3)), ..Counts::default() };
+    run(&log, writes(1).1.into_iter().map(LogJob::Write));
+    assert_eq!(*log.unerased.lock().unwrap(), 0);
+}
+
+#[test]
+fn purged_data_is_erased_in_steps_after_an_idle_minute() {
+    let log = Counts { unerased: Arc::new(Mutex::new(2)), ..Counts::default() };
+    let mut worker = LogWorker::new(log.clone());
+    let at = |seconds| Timestamp(0) + std::time::Duration::from_secs(seconds);
+    let mut run = |job: Option<LogJob>, seconds| {
+        job.into_iter().for_each(|job| worker.add(job));
+        while worker.step(&mut Vec::new()) == LogNext::Sync {}
+        (worker.erase_if_idle(at(seconds), ERASE_AFTER), *log.unerased.lock().unwrap())
+    };
+    let mut writes = writes(2).1.into_iter().map(LogJob::Write);
+    assert_eq!(run(None, 0), (Some(at(60)), 2), "a crash may have left purged data");
+    assert_eq!(run(writes.next(), 59), (Some(at(119)), 2));
+    assert_eq!(run(Some(LogJob::Probe), 118), (Some(at(119)), 2));
+    assert_eq!(run(None, 119), (Some(at(119)), 1));
+    assert_eq!(run(writes.next(), 119), (Some(at(179)), 1), "a write interrupts the erasure");
+    assert_eq!(run(None, 179), (Some(at(179)), 0));
+    assert_eq!(run(None, 179), (None, 0));
 }
 
 #[test]

@@ -15,7 +15,9 @@ use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use super::ManualClock;
 use crate::{
     LogWriter, StateMachine,
-    node_logic::{Applier, ApplyJob, Frozen, LogJob, LogNext, UpkeepNext, status::NodeIdentity},
+    node_logic::{
+        Applier, ApplyJob, Frozen, IDLE_AFTER, LogJob, LogNext, UpkeepNext, status::NodeIdentity,
+    },
     runtime::driver::WorkerEvent,
     standalone::{
         apply_thread::{ApplyWorker, InlineLimit},
@@ -44,6 +46,7 @@ impl<S: StateMachine, L: LogWriter> SteppedWorkers<S, L> {
         (upkeep, upkeep_bytes): (Box<dyn Upkeep>, usize),
         applier: Applier<S>,
     ) -> Self {
+        let applier = applier.with_recycling_gate(log.recycling_gate());
         let (sender, events) = unbounded_channel();
         let space = Arc::new(Space::new(sender.clone()));
         let (log_jobs, jobs) = mpsc::channel();
@@ -86,10 +89,16 @@ impl<S: StateMachine, L: LogWriter> SteppedWorkers<S, L> {
         next
     }
 
-    /// Records the end of an idle log. Call this while the log worker waits, and again at the returned
-    /// time.
+    /// Records the end of an idle log, and erases its purged data. Call this while the log worker
+    /// waits, and again at the returned time.
     pub fn record_log_end_if_idle(&mut self, now: Timestamp) -> Option<Timestamp> {
-        self.log.worker.record_end_if_idle(now)
+        // Few simulations are idle for a minute, so both happen after the same delay.
+        let worker = &mut self.log.worker;
+        worker
+            .record_end_if_idle(now)
+            .into_iter()
+            .chain(worker.erase_if_idle(now, IDLE_AFTER))
+            .min()
     }
 
     /// Returns whether the log has failed.

@@ -25,7 +25,7 @@ use tokio::sync::{Mutex, Notify, watch};
 
 use self::memory::{Install, OutOfMemory};
 use crate::{
-    config::settings::Settings,
+    config::{features, settings::Settings},
     environment::Env,
     memory::MemoryBudget,
     proto::etcdserverpb as pb,
@@ -270,6 +270,10 @@ impl StateMachine for KvMachine {
     fn follow_log(&mut self, log: DurableLog) -> bool {
         self.store.follow_log(move || log.index().get());
         true
+    }
+
+    fn allows_log_recycling(&self) -> bool {
+        self.registry.has_level(features::LOG_RECYCLING)
     }
 
     fn needs_durable_log(command: &Bytes) -> bool {

@@ -3,7 +3,7 @@
 use std::io::{ErrorKind, Read as _};
 
 use kontiki::{
-    Config, RealDisk, Recovered, StoreId, clock::Timestamp, health::NodeIdentity,
+    Change, Config, RealDisk, Recovered, StoreId, clock::Timestamp, health::NodeIdentity,
     storage::HardState, unstable::RaftCore,
 };
 use kontiki_store::{PutRequest, Request, RestoreError, StoreOptions};
@@ -39,6 +39,24 @@ fn without_me() -> Membership {
 
 fn entry(index: u64) -> EntryId {
     EntryId::new(index, 1)
+}
+
+#[tokio::test]
+async fn the_log_is_recycled_only_above_the_level_of_the_previous_release() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut machine = machine_in(&dir);
+    assert!(!machine.allows_log_recycling());
+    for (level, is_allowed) in [(6, false), (features::LOG_RECYCLING, true)] {
+        let mut membership = with_me();
+        let registry = &machine.registry;
+        for (member, mut record) in membership.members.iter_mut().zip(registry.read(&with_me())) {
+            record.cluster_level.level = level;
+            let Change::Update { context, .. } = registry.update(&record) else { panic!() };
+            member.context = context;
+        }
+        machine.membership_changed(entry(level), &membership);
+        assert_eq!(machine.allows_log_recycling(), is_allowed);
+    }
 }
 
 /// Reports the start of a node whose log has `memberships` after the initial one.

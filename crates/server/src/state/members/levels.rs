@@ -75,6 +75,11 @@ impl MemberRegistry {
             && inner.levels.due(data_nodes(&inner.members)).is_none()
     }
 
+    /// Returns whether the cluster has reached `level`.
+    pub(crate) fn has_level(&self, level: u64) -> bool {
+        level <= self.inner().levels.level()
+    }
+
     /// Fails if the cluster has not reached `level`. The error names the lagging members.
     pub(crate) fn require(&self, level: u64) -> Result<(), Failure> {
         let Err(too_low) = self.inner().levels.require(level) else { return Ok(()) };

@@ -100,6 +100,7 @@ impl World {
             Err(LogError::NoSpace { .. }) => return self.stay_down(id),
             Err(error) => return Err(format!("cannot open the log of {id}: {error}")),
         };
+        self.recycled_restarts += u64::from(0 < opened.report.recycled_segments);
         let Some(snapshots) = self.open_snapshots(id, disk)? else { return self.stay_down(id) };
         let Some((machine, sessions)) = self.open_machine(id)? else {
             return self.stay_down(id);
