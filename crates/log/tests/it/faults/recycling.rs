@@ -11,7 +11,7 @@ use std::{
 };
 
 use kontiki_disk::{
-    Disk, DiskError, DiskFile, FRAME_ALIGN, SegmentHeader,
+    Disk, DiskError, DiskFile, DiskSpace, FRAME_ALIGN, SegmentHeader,
     sim::{Fault, Habits, SimDisk},
     unmask,
 };
@@ -451,6 +451,7 @@ fn a_file_with_a_reader_is_not_reused() {
     let reader = thread::spawn(move || reader.read(index..=index, 1));
     read.recv().unwrap();
     purge_all(&mut log).unwrap();
+    assert_eq!(pool(&disk).len(), 1);
     upkeep(&log).unwrap();
     rotate(&disk, &mut log, 2, 1984);
     resume.send(()).unwrap();
@@ -465,6 +466,10 @@ type Pause = (mpsc::Sender<()>, mpsc::Receiver<()>);
 struct PausedRead(Mutex<Option<Pause>>);
 
 impl DiskHooks for PausedRead {
+    fn space(&self, disk: &dyn Disk, dir: &Path) -> io::Result<DiskSpace> {
+        disk.space(dir)
+    }
+
     fn read_at(&self, file: &dyn DiskFile, offset: u64, buf: &mut [u8]) -> io::Result<()> {
         let pause = self.0.lock().unwrap().take();
         if let Some((reading, resumed)) = pause {
@@ -602,6 +607,23 @@ fn erasing_leaves_no_purged_data_in_the_pool_a_sealed_segment_or_the_current_one
         disk.crash(0);
         assert!(!has_old_contents(&disk));
         assert_recovers(&disk, &expected, "erased");
+    }
+}
+
+/// The next header would be in a sector that has old contents.
+#[test]
+fn a_power_loss_during_an_erasure_exposes_no_old_contents() {
+    for op in 0..6 {
+        let disk = SimDisk::new();
+        let mut log = on_recycled_segment(&disk, 512);
+        let expected = observe(&disk).unwrap();
+        disk.halt_after(disk.ops() + op);
+        assert_eq!(erase(&mut log).is_ok(), 4 <= op);
+        for seed in 0..32 {
+            let crashed = disk.fork();
+            crashed.crash(seed);
+            assert_recovers(&crashed, &expected, &format!("op {op}, seed {seed}"));
+        }
     }
 }
 
