@@ -86,7 +86,7 @@ impl SegmentHeader {
     }
 
     /// Like [`read`](Self::read), for a log that recycles segments. If the file has a table, this also
-    /// returns its checksum for [`RecycledFile::open`](crate::RecycledFile::open).
+    /// returns its checksum for [`RecycledFile::load`](crate::RecycledFile::load).
     ///
     /// # Errors
     ///

@@ -98,7 +98,7 @@ impl LossScan {
             });
         // Without the view, old contents count as unknown data. Old headers have another salt.
         let view = header.as_ref().and_then(|(header, table_crc)| {
-            RecycledFile::open(Arc::clone(&file), &path, header, (*table_crc)?).ok()
+            RecycledFile::load(Arc::clone(&file), &path, header, (*table_crc)?).ok()
         });
         let file: &dyn DiskFile = view.as_ref().map_or(&*file, |view| view);
         let header = header.map(|(header, _)| header);

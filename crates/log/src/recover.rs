@@ -272,7 +272,7 @@ fn open_segment(
     }
     let segment = match table_crc {
         Some(table_crc) => {
-            let view = RecycledFile::open(file, &path, &header, table_crc)?;
+            let view = RecycledFile::load(file, &path, &header, table_crc)?;
             Segment::recycled(number, path, view, header.salt)
         }
         None => Segment::new(number, path, file, header.salt),

@@ -67,7 +67,7 @@ impl RecycledFile {
     /// # Errors
     ///
     /// Returns [`DiskError::Damaged`] if the table does not have the checksum `table_crc`.
-    pub fn open(
+    pub fn load(
         file: Arc<dyn DiskFile>,
         path: &Path,
         header: &SegmentHeader,

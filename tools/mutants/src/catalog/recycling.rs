@@ -58,7 +58,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "recycling: accept a corrupt table",
         krate: "disk",
         patches: &[(
-            "RecycledFile::open",
+            "RecycledFile::load",
             "crc32c::crc32c(&table) != table_crc",
             "table.is_empty()",
         )],

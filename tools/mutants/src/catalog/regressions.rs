@@ -159,9 +159,9 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "treat ENOSPC on an overwrite as a disk failure (regression)",
         krate: "log",
         patches: &[(
-            "append",
-            "let result = result.map_err(DiskError::making(\"write\", path));",
-            "let result = result.map_err(DiskError::io(\"write\", path));",
+            "Log::append",
+            "let result = result.map_err(DiskError::making(\"write\", &log.current.path));",
+            "let result = result.map_err(DiskError::io(\"write\", &log.current.path));",
         )],
     },
     Mutant {
