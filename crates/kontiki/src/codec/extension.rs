@@ -20,6 +20,9 @@ mod item {
     pub(super) const COPIES: u64 = 2;
     pub(super) const REQUEST_REPORTS: u64 = 3;
     pub(super) const READ: u64 = 4;
+    pub(super) const CAN_COMMIT: u64 = 5;
+    pub(super) const DURABLE: u64 = 6;
+    pub(super) const READ_AT: u64 = 7;
 }
 
 mod flag {
@@ -63,6 +66,16 @@ fn put_item(buf: &mut Vec<u8>, item: &ExtensionItem) -> u64 {
             put(buf, request.received.get());
             buf.push(u8::from(request.mode == ReadMode::Lease));
             item::READ
+        }
+        ExtensionItem::CanCommit => item::CAN_COMMIT,
+        ExtensionItem::Durable(index) => {
+            put(buf, index.get());
+            item::DURABLE
+        }
+        ExtensionItem::ReadAt { batch, index } => {
+            buf.extend_from_slice(&batch.to_le_bytes());
+            put(buf, index.get());
+            item::READ_AT
         }
         _ => unreachable!("the codec must support every item of the core: {item:?}"),
     }
@@ -151,6 +164,12 @@ fn read_item(tag: u64, reader: &mut Reader) -> Result<Option<ExtensionItem>, Dec
             request.mode = if reader.bool()? { ReadMode::Lease } else { ReadMode::ReadIndex };
             ExtensionItem::Read(request)
         }
+        item::CAN_COMMIT => ExtensionItem::CanCommit,
+        item::DURABLE => ExtensionItem::Durable(Index(reader.number()?)),
+        item::READ_AT => {
+            let batch = u64::from_le_bytes(reader.array()?);
+            ExtensionItem::ReadAt { batch, index: Index(reader.number()?) }
+        }
         _ => return Ok(None),
     }))
 }
@@ -225,6 +244,9 @@ mod tests {
             ExtensionItem::Health(health),
             ExtensionItem::Copies(copies),
             ExtensionItem::RequestReports,
+            ExtensionItem::CanCommit,
+            ExtensionItem::Durable(Index(300)),
+            ExtensionItem::ReadAt { batch: u64::MAX / 2, index: Index(299) },
         ];
         Extension::new(Term(2), items)
     }

@@ -117,7 +117,7 @@ pub trait Links: fmt::Debug + Send + 'static {
     ///
     /// The default implementation returns `false`. The leader then judges its peers only by their
     /// replies, so it may promote a learner that cannot apply its log, and only the leader can report
-    /// the cluster's [health](crate::Raft::health).
+    /// the cluster's [health](crate::Raft::health). Requests at a follower also take a second round trip.
     fn send_extension(&mut self, to: NodeId, extension: &Extension) -> bool {
         let _ = (to, extension);
         false

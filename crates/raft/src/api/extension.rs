@@ -1,8 +1,8 @@
 //! Extensions: messages that were added after [`Message`](crate::Message) became stable.
 //!
 //! An extension is a list of items, and a codec skips the items that it does not know. Extensions
-//! may be lost, delayed, duplicated or reordered. They never change a term or count towards a
-//! commit, and the protocol works without them.
+//! may be lost, delayed, duplicated or reordered. They never change a term, and the protocol works
+//! without them. Only [`Durable`](ExtensionItem::Durable) counts towards a commit.
 //!
 //! A core sends none without [`Options::reporting`](crate::Options::reporting). A peer that cannot receive them
 //! is judged by its replies to appends alone.
@@ -33,6 +33,20 @@ pub enum ExtensionItem {
     RequestReports,
     /// A follower's request for a read index.
     Read(ReadRequest),
+    /// A follower's offer to [commit by itself](crate::Options::allows_follower_commit). A
+    /// [`Read`](Self::Read) in an extension without it withdraws the offer.
+    CanCommit,
+    /// The leader's announcement that its log is durable up to this index, and that it forms a quorum
+    /// with the receiver.
+    Durable(Index),
+    /// Like [`Body::ReadIndexReply`](crate::Body::ReadIndexReply), but with an index that may not be
+    /// committed. It is sent only in response to a request with [`CanCommit`](Self::CanCommit).
+    ReadAt {
+        /// The batch ID from the request.
+        batch: u64,
+        /// The read index.
+        index: Index,
+    },
 }
 
 /// Like [`Body::ReadIndex`](crate::Body::ReadIndex), but only from a follower whose log is intact.

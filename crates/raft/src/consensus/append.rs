@@ -9,6 +9,7 @@
 
 use super::{
     core::{RaftCore, State},
+    follower_commit::Committing,
     node::Node,
 };
 use crate::{
@@ -36,6 +37,7 @@ pub(crate) struct Following {
     is_reply_due: bool,
     /// The number of appends with entries since the last reply, if entries are applied early.
     unanswered: usize,
+    pub(super) committing: Committing,
 }
 
 /// The result of merging an append request into the log.

@@ -251,8 +251,11 @@ impl RaftCore {
             }
             State::Follower(following) => {
                 if let Some(leader) = following.reachable_leader() {
-                    self.forwarded.flush(node, leader);
                     let has_extensions = self.reports.is_supported_by(node, leader);
+                    if has_extensions && self.forwarded.has_unsent() {
+                        following.committing.maybe_offer(node, leader);
+                    }
+                    self.forwarded.flush(node, leader);
                     self.forwarded_reads.flush(node, leader, following.received(), has_extensions);
                 }
                 following.maybe_reply_to_leader(node);
@@ -494,7 +497,10 @@ impl RaftCore {
             }
             State::Follower(following) => {
                 if let Some(leader) = following.leader() {
-                    readmission::maybe_recover(&mut self.node, leader, following.received());
+                    let received = following.received();
+                    readmission::maybe_recover(&mut self.node, leader, received);
+                    following.committing.maybe_commit_with_leader(&mut self.node, received);
+                    self.forwarded_reads.complete_committed(&mut self.node);
                 }
                 Next::Same
             }

@@ -153,6 +153,7 @@ impl Leading {
         reply: AppendEntriesReply,
     ) {
         if self.replication.on_append_entries_reply(node, from, reply) {
+            self.replication.note_stall(node, from, &reply);
             self.reads.confirm_reads(node, &self.replication);
             if let Some(transfer) = &mut self.transfer {
                 transfer.maybe_send_timeout_now(node, &self.replication);
@@ -195,7 +196,9 @@ impl Leading {
     ) {
         self.update_withholding(node);
         let released = self.withholding.released();
+        self.replication.announce_durable(node);
         self.replication.replicate(node, reports, released);
+        self.reads.complete_committed(node, &self.replication);
         if self.reads.next_round_at().is_some_and(|at| at <= node.now) {
             self.start_read_round(node);
         }

@@ -14,7 +14,7 @@
 //! | Leaders: upon election | `leader`: `become_leader` |
 //! | Leaders: append and send entries | `replicate`: `append`, `send_entries`, `send_heartbeat` |
 //! | Leaders: update `nextIndex` and `matchIndex` | `replicate`: `on_append_entries_reply` |
-//! | Leaders: advance the commit index | `replicate`: `maybe_commit` |
+//! | Leaders: advance the commit index | `replicate`: `maybe_commit`. Followers may do so too: `follower_commit` |
 //! | `InstallSnapshot` (Figure 13) | `snapshot` |
 //!
 //! The other directories extend this algorithm, and can be skipped on a first reading. `core` and
@@ -23,6 +23,7 @@
 pub(crate) mod append;
 pub(crate) mod core;
 mod election;
+mod follower_commit;
 mod founding;
 mod invariant;
 pub(crate) mod leader;

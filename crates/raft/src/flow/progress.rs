@@ -62,7 +62,7 @@ pub(crate) struct Progress {
     link: Link,
     /// The last commit index sent, and the first round that carried it.
     sent_commit: (Index, Round),
-    /// The first and the last entry that the follower has forwarded, unless `sent_commit` covers them.
+    /// The first and the last entry that the follower has forwarded, unless it can already answer them.
     forwarded: Option<(Index, Index)>,
     /// The follower's latest status report.
     pub(crate) report: Report,
@@ -241,9 +241,19 @@ impl Progress {
     pub(crate) fn note_commit_sent(&mut self, commit: Index, round: Round) {
         if self.sent_commit.0 < commit {
             self.sent_commit = (commit, round);
-            let rest = self.forwarded.filter(|(_, last)| commit < *last);
-            self.forwarded = rest.map(|(first, last)| (first.max(commit.next()), last));
+            self.note_answerable(commit);
         }
+    }
+
+    /// Records that the follower was sent all that it needs to commit its callers' entries up to `index`.
+    pub(crate) fn note_answerable(&mut self, index: Index) {
+        let rest = self.forwarded.filter(|(_, last)| index < *last);
+        self.forwarded = rest.map(|(first, last)| (first.max(index.next()), last));
+    }
+
+    /// Returns the last index up to `limit` for which a caller on the follower may be waiting.
+    pub(crate) fn last_awaited(&self, limit: Index) -> Option<Index> {
+        self.forwarded.filter(|(first, _)| *first <= limit).map(|(_, last)| last.min(limit))
     }
 
     /// Records that callers on the follower wait for the entries from `first` to `last`.
@@ -253,7 +263,7 @@ impl Progress {
 
     /// Returns whether `commit` may be news to a caller on the follower.
     pub(crate) fn is_commit_awaited(&self, commit: Index) -> bool {
-        self.forwarded.is_some_and(|(first, _)| first <= commit)
+        self.last_awaited(commit).is_some()
     }
 
     /// Returns whether the follower has the entry at `index` and knows that it is committed.

@@ -98,9 +98,13 @@ impl Forwarded {
         Some(open.id)
     }
 
+    pub(crate) fn has_unsent(&self) -> bool {
+        !self.unsent.is_empty()
+    }
+
     /// Forwards the queued proposals to the leader in one message, and the membership changes.
     pub(crate) fn flush(&mut self, node: &mut Node, leader: NodeId) {
-        if !self.unsent.is_empty() {
+        if self.has_unsent() {
             let proposals = std::mem::take(&mut self.unsent);
             node.send(leader, Body::Propose(proposals));
         }

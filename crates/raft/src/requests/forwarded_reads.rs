@@ -5,6 +5,9 @@
 //!
 //! The first request for a batch is a [`ReadRequest`] if possible, which can save the leader's round.
 //! A retry is an ordinary message.
+//!
+//! The leader may answer the first request with an index that this node has yet to commit by itself.
+//! The batch stays open until then, so that it is retried or rejected like an unanswered one.
 
 use std::collections::BTreeMap;
 
@@ -32,6 +35,8 @@ struct Batch {
     /// The time of the first request.
     since: Timestamp,
     retry_at: Timestamp,
+    /// The index from a [`ReadAt`](ExtensionItem::ReadAt).
+    announced: Option<Index>,
 }
 
 /// The number of batches in flight up to which another starts at once. Beyond it, new reads
@@ -66,7 +71,7 @@ impl ForwardedReads {
         let batch = self.next_batch;
         self.next_batch += 1;
         let ids = std::mem::take(&mut self.collecting);
-        self.open.insert(batch, Batch { ids, since: now, retry_at });
+        self.open.insert(batch, Batch { ids, since: now, retry_at, announced: None });
         self.overlap.on_started(now);
         batch
     }
@@ -110,7 +115,9 @@ impl ForwardedReads {
         // A corrupt node may have lost its vote for a later leader, so its term proves nothing.
         if node.corruption.is_none() && has_extensions {
             let request = ReadRequest { batch, received, mode: self.mode };
-            let extension = Extension::new(node.term(), vec![ExtensionItem::Read(request)]);
+            let offer = node.options.allows_follower_commit.then_some(ExtensionItem::CanCommit);
+            let items = [ExtensionItem::Read(request)].into_iter().chain(offer).collect();
+            let extension = Extension::new(node.term(), items);
             node.outbox.extensions.push((leader, extension));
         } else {
             node.send(leader, Body::ReadIndex { batch });
@@ -129,6 +136,24 @@ impl ForwardedReads {
             &Ok(index) => ReadOutcome::Ready { id, index },
             Err(why) => ReadOutcome::Rejected { id, why: why.clone() },
         }));
+    }
+
+    /// Records a read index that may not be committed.
+    pub(crate) fn on_read_at(&mut self, batch: u64, index: Index) {
+        if let Some(batch) = self.open.get_mut(&batch) {
+            batch.announced = Some(index);
+        }
+    }
+
+    /// Completes the batches whose announced index is committed.
+    pub(crate) fn complete_committed(&mut self, node: &mut Node) {
+        let commit = node.commit_index();
+        let committed = |(&number, batch): (&u64, &Batch)| {
+            batch.announced.filter(|&index| index <= commit).map(|index| (number, index))
+        };
+        while let Some((batch, index)) = self.open.iter().find_map(committed) {
+            self.on_read_index_reply(node, batch, &Ok(index));
+        }
     }
 
     pub(crate) fn abandon(&mut self, node: &mut Node) {

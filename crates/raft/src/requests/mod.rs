@@ -14,7 +14,7 @@ pub(crate) mod read;
 pub(crate) mod seen;
 mod space;
 
-use self::space::Space;
+use self::{read::Origin, space::Space};
 use crate::{
     Body, Entry, EntryId, NodeId, Payload, Proposal, ProposalId, ProposalOutcome, RaftCore, ReadId,
     ReadMode, ReadOutcome, ReadRequest, Rejection, Timestamp,
@@ -212,12 +212,9 @@ fn needs_no_space(node: &Node, proposal: &Proposal) -> bool {
 impl Leading {
     fn on_read(&mut self, node: &mut Node, id: ReadId, mode: ReadMode) -> Result<(), Rejection> {
         if mode == ReadMode::Lease && self.has_lease(node) {
-            // The commit index covers every acknowledged write: this leader committed those of its
-            // own term, and its no-op entry committed the earlier ones (pitfall R1).
-            node.outbox.reads.push(ReadOutcome::Ready { id, index: node.commit_index() });
-            return Ok(());
+            return self.reads.accept_confirmed(node, &self.replication, Origin::Here(id));
         }
-        self.reads.on_local_read(node, &self.replication, id)
+        self.reads.enqueue_read(node, &self.replication, Origin::Here(id))
     }
 
     /// Handles an intact follower's request for a read index, without a round if possible.
@@ -227,7 +224,7 @@ impl Leading {
         let batch = request.batch;
         let is_leased = request.mode == ReadMode::Lease && self.has_lease(node);
         if is_leased || read::is_confirmed_by(node, &self.replication, from, request.received) {
-            node.send(from, Body::ReadIndexReply { batch, result: Ok(node.commit_index()) });
+            self.reads.on_confirmed_request(node, &mut self.replication, from, batch);
         } else {
             self.reads.on_read_index(node, &self.replication, from, batch);
         }

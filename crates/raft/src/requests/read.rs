@@ -7,6 +7,10 @@
 //!
 //! A follower's [`ReadRequest`](crate::ReadRequest) shows that it was in the leader's term after its reads began. If the
 //! two form a quorum, no later leader existed at that time, so the request needs no round.
+//!
+//! A follower may have committed more than the leader (see `consensus::follower_commit`). A read covers
+//! that too, and completes only once the leader has committed its index. The driver and the receiver of
+//! a `ReadIndexReply` rely on that.
 
 use std::collections::VecDeque;
 
@@ -19,11 +23,13 @@ use crate::{
     consensus::{node::Node, replicate::Replication},
 };
 
-/// Reads that are waiting for leadership confirmation on the leader.
+/// Reads that are waiting for leadership confirmation on the leader, or for a commit.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Reads {
     /// Sorted by `after`.
     waiting: VecDeque<Waiting>,
+    /// The confirmed reads whose index is not committed.
+    uncommitted: Vec<Waiting>,
     /// The rounds for reads that await a quorum, oldest first.
     open: VecDeque<OpenRound>,
     overlap: Overlap,
@@ -48,21 +54,29 @@ struct Waiting {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Origin {
+pub(super) enum Origin {
     Here(ReadId),
     There { from: NodeId, batch: u64 },
 }
 
-impl Reads {
-    pub(super) fn on_local_read(
-        &mut self,
-        node: &mut Node,
-        replication: &Replication,
-        id: ReadId,
-    ) -> Result<(), Rejection> {
-        self.enqueue_read(node, replication, Origin::Here(id))
+impl Waiting {
+    fn new(node: &Node, replication: &Replication, origin: Origin) -> Self {
+        Self { after: replication.round, index: read_index(node, replication), origin }
     }
+}
 
+impl Origin {
+    fn respond(self, node: &mut Node, index: Index) {
+        match self {
+            Self::Here(id) => node.outbox.reads.push(ReadOutcome::Ready { id, index }),
+            Self::There { from, batch } => {
+                node.send(from, Body::ReadIndexReply { batch, result: Ok(index) });
+            }
+        }
+    }
+}
+
+impl Reads {
     /// Handles a follower's request for a read index.
     pub(crate) fn on_read_index(
         &mut self,
@@ -76,22 +90,53 @@ impl Reads {
         }
     }
 
-    /// Queues a read for leadership confirmation, unless too many are pending.
-    fn enqueue_read(
+    /// Like [`on_read_index`](Self::on_read_index), for a request that needs no round.
+    pub(super) fn on_confirmed_request(
+        &mut self,
+        node: &mut Node,
+        replication: &mut Replication,
+        from: NodeId,
+        batch: u64,
+    ) {
+        if !replication.try_announce_read(node, from, batch, read_index(node, replication))
+            && let Err(why) =
+                self.accept_confirmed(node, replication, Origin::There { from, batch })
+        {
+            node.send(from, Body::ReadIndexReply { batch, result: Err(why) });
+        }
+    }
+
+    /// Accepts a read that needs no round, unless it has to wait and too many are pending.
+    pub(super) fn accept_confirmed(
         &mut self,
         node: &mut Node,
         replication: &Replication,
         origin: Origin,
     ) -> Result<(), Rejection> {
-        if node.config.pending_reads_max <= self.waiting.len() {
-            return Err(Rejection::Busy);
+        let read = Waiting::new(node, replication, origin);
+        if node.commit_index() < read.index {
+            self.check_capacity(node)?;
         }
-        // Until the no-op entry is committed, the commit index may not cover all writes that an
-        // earlier leader acknowledged (pitfall R1).
-        let index = node.commit_index().max(replication.noop_index);
-        self.waiting.push_back(Waiting { after: replication.round, index, origin });
+        self.on_confirmed(node, read);
+        Ok(())
+    }
+
+    /// Queues a read for leadership confirmation, unless too many are pending.
+    pub(super) fn enqueue_read(
+        &mut self,
+        node: &mut Node,
+        replication: &Replication,
+        origin: Origin,
+    ) -> Result<(), Rejection> {
+        self.check_capacity(node)?;
+        self.waiting.push_back(Waiting::new(node, replication, origin));
         self.confirm_reads(node, replication);
         Ok(())
+    }
+
+    fn check_capacity(&self, node: &Node) -> Result<(), Rejection> {
+        let count = self.waiting.len() + self.uncommitted.len();
+        if node.config.pending_reads_max <= count { Err(Rejection::Busy) } else { Ok(()) }
     }
 
     /// Completes the reads for which a quorum has acknowledged a later round.
@@ -104,23 +149,33 @@ impl Reads {
         while let Some(round) = self.open.pop_front_if(|round| round.before < confirmed) {
             self.overlap.on_completed(node.now - round.since);
         }
-        let mut answers = Vec::new();
-        while self.waiting.front().is_some_and(|read| read.after < confirmed) {
-            if let Some(Waiting { index, origin, .. }) = self.waiting.pop_front() {
-                match origin {
-                    Origin::Here(id) => node.outbox.reads.push(ReadOutcome::Ready { id, index }),
-                    Origin::There { from, batch } => answers.push((from, batch, index)),
-                }
-            }
+        while let Some(read) = self.waiting.pop_front_if(|read| read.after < confirmed) {
+            self.on_confirmed(node, read);
         }
-        for (from, batch, index) in answers {
-            node.send(from, Body::ReadIndexReply { batch, result: Ok(index) });
+    }
+
+    fn on_confirmed(&mut self, node: &mut Node, read: Waiting) {
+        if read.index <= node.commit_index() {
+            read.origin.respond(node, read.index);
+        } else {
+            self.uncommitted.push(read);
+        }
+    }
+
+    /// Completes the confirmed reads for which the commit index covers all that followers had committed.
+    pub(crate) fn complete_committed(&mut self, node: &mut Node, replication: &Replication) {
+        let commit = node.commit_index();
+        let is_covered = |read: &mut Waiting| {
+            read.index <= commit || replication.announcements.highest_at(read.after) <= commit
+        };
+        for read in self.uncommitted.extract_if(.., is_covered) {
+            read.origin.respond(node, read.index.min(commit));
         }
     }
 
     /// Rejects the pending reads when the leader steps down, so that callers retry.
     pub(crate) fn reject_reads(self, node: &mut Node, leader: Option<NodeId>) {
-        for read in self.waiting {
+        for read in self.uncommitted.into_iter().chain(self.waiting) {
             // Followers detect the leader change themselves.
             if let Origin::Here(id) = read.origin {
                 let why = Rejection::NotLeader { leader };
@@ -178,13 +233,22 @@ impl Reads {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.waiting.is_empty()
+        self.waiting.is_empty() && self.uncommitted.is_empty()
     }
 
     pub(crate) fn shrink_to_fit(&mut self) {
         self.waiting.shrink_to_fit();
+        self.uncommitted.shrink_to_fit();
         self.open.shrink_to_fit();
     }
+}
+
+/// Returns an index that covers every write that any member may have acknowledged.
+fn read_index(node: &Node, replication: &Replication) -> Index {
+    // Until the no-op entry is committed, the commit index may not cover all writes that an earlier
+    // leader acknowledged (pitfall R1).
+    let committed = node.commit_index().max(replication.noop_index);
+    committed.max(replication.announcements.highest())
 }
 
 /// Returns whether a request from a follower with entries up to `received` replaces a round.

@@ -149,6 +149,7 @@ impl Node {
         let now = Timestamp(1);
         let mut core = RaftCore::new(config, recovered, now).expect("a pristine node starts");
         let mut options = core.options();
+        options.allows_follower_commit = true;
         options.reporting = match seed % 4 {
             0 => Some(Reporting::Periodic),
             1 => Some(Reporting::OnRequest),
@@ -407,7 +408,7 @@ impl Node {
 
     fn random_extension(&mut self) -> Extension {
         let count = self.rng.u64(..4);
-        let items = (0..count).map(|_| match self.rng.u64(..6) {
+        let items = (0..count).map(|_| match self.rng.u64(..9) {
             0 => ExtensionItem::RequestReports,
             1 => {
                 let mut report = CopyReport::default();
@@ -421,6 +422,9 @@ impl Node {
                 request.received = self.random_index();
                 ExtensionItem::Read(request)
             }
+            3 => ExtensionItem::CanCommit,
+            4 => ExtensionItem::Durable(self.random_index()),
+            5 => ExtensionItem::ReadAt { batch: self.near(&[]), index: self.random_index() },
             _ => ExtensionItem::Health(self.random_health()),
         });
         let items = items.collect();

@@ -3,6 +3,7 @@
 mod distant;
 mod early_apply;
 mod failover;
+mod follower_commit;
 mod full_disks;
 mod harness;
 mod hostile;

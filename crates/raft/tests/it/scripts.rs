@@ -9,11 +9,12 @@ use std::{
     path::{Path, PathBuf},
 };
 
-const TOPICS: [&str; 18] = [
+const TOPICS: [&str; 19] = [
     "copies",
     "corruption",
     "election",
     "failover",
+    "follower_commit",
     "health",
     "lease",
     "membership",
@@ -97,6 +98,11 @@ fn election() {
 #[test]
 fn failover() {
     run_topic("failover");
+}
+
+#[test]
+fn follower_commit() {
+    run_topic("follower_commit");
 }
 
 #[test]

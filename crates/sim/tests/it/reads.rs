@@ -1,4 +1,4 @@
-//! A deposed leader must not serve reads, even before it learns of the new term.
+//! No read is stale, whether a leader was deposed or a follower has committed before it.
 
 use std::time::Duration;
 
@@ -119,5 +119,78 @@ fn a_read_sees_the_newest_write_on_every_node() {
             }
         }
         world.check_linearizable().unwrap();
+    }
+}
+
+/// Like [`cluster`], with 10 ms between the nodes. Returns the leader and then its followers.
+fn distant_cluster(seed: u64) -> Result<(World, [NodeId; 3]), Failure> {
+    let (mut world, leader) = cluster(seed)?;
+    let delay = Duration::from_millis(10);
+    let settings = NetworkSettings::reliable();
+    world.set_network(NetworkSettings {
+        delay: (delay, delay),
+        keeps_in_flight: false,
+        ..settings
+    });
+    world.run_for(Duration::from_millis(500))?;
+    let after = |id: NodeId| NodeId(id.get() % 3 + 1);
+    Ok((world, [leader, after(leader), after(after(leader))]))
+}
+
+/// The follower's acknowledgement is lost, and the third node confirms the read without having the entry.
+#[test]
+fn a_read_sees_a_write_that_only_a_follower_has_committed() {
+    for seed in 1..=10 {
+        let (mut world, [leader, follower, third]) = distant_cluster(seed).unwrap();
+        world.cut(leader, third);
+        write(&mut world, follower, 2).unwrap();
+        assert!(world.status(leader).unwrap().commit < world.committed_index(), "seed {seed}");
+        isolate(&mut world, follower);
+        world.heal(leader, third);
+        let reads = [leader, third].map(|id| world.read(id, 0).unwrap());
+        world.run_for(Duration::from_secs(3)).unwrap();
+        for read in reads {
+            assert_eq!(outcome(&world, read), Some(Outcome::Read(Some(number(2)))), "seed {seed}");
+        }
+    }
+}
+
+#[test]
+fn reads_continue_while_an_announced_entry_waits_for_stalled_disks() {
+    for seed in 1..=10 {
+        let (mut world, [leader, follower, third]) = distant_cluster(seed).unwrap();
+        world.stall(follower, Duration::from_secs(20));
+        world.stall(third, Duration::from_secs(20));
+        world.write(follower, Some(0), 2, 0).unwrap();
+        for _ in 0..3 {
+            world.run_for(Duration::from_millis(50)).unwrap();
+            let read = world.read(leader, 0).unwrap();
+            world.run_for(Duration::from_millis(500)).unwrap();
+            assert_eq!(outcome(&world, read), Some(Outcome::Read(Some(number(1)))), "seed {seed}");
+        }
+    }
+}
+
+/// Figure 8. The follower has an announcement of the new leader, but has stored only the entry of the
+/// former one. The simulator's own checks would fail if it committed that.
+#[test]
+fn a_follower_reveals_no_entry_of_an_earlier_term() {
+    for seed in 1..=10 {
+        let (mut world, [former, second, third]) = distant_cluster(seed).unwrap();
+        let committed = world.committed_index();
+        world.cut(second, former);
+        world.cut(third, former);
+        world.write(former, Some(0), 2, 0).unwrap();
+        world.run_for(Duration::from_millis(100)).unwrap();
+        world.crash(former);
+        assert!(world.run_until(Duration::from_secs(10), |world| leader(world).is_some()).unwrap());
+        let follower = if leader(&world) == Some(second) { third } else { second };
+        world.stall(follower, Duration::from_secs(20));
+        world.run_for(Duration::from_millis(300)).unwrap();
+        world.write(follower, Some(0), 3, 0).unwrap();
+        world.run_for(Duration::from_millis(300)).unwrap();
+        assert_eq!(world.committed_index(), committed, "seed {seed}");
+        world.end_stall(follower);
+        write(&mut world, follower, 4).unwrap();
     }
 }

@@ -358,20 +358,12 @@ pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "serve a read without a heartbeat round (pitfall R12)",
         krate: "raft",
-        patches: &[(
-            "confirm_reads",
-            "while self.waiting.front().is_some_and(|read| read.after < confirmed) {",
-            "while self.waiting.front().is_some_and(|read| read.after < confirmed || true) {",
-        )],
+        patches: &[("confirm_reads", "read.after < confirmed", "read.after < confirmed || true")],
     },
     Mutant {
         name: "confirm a read with a heartbeat round that is already in flight (pitfall R3)",
         krate: "raft",
-        patches: &[(
-            "confirm_reads",
-            "while self.waiting.front().is_some_and(|read| read.after < confirmed) {",
-            "while self.waiting.front().is_some_and(|read| read.after <= confirmed) {",
-        )],
+        patches: &[("confirm_reads", "read.after < confirmed", "read.after <= confirmed")],
     },
     Mutant {
         name: "serve a read before the no-op entry is committed (TiKV #9239, pitfall R1)",
@@ -383,9 +375,9 @@ pub(super) const MUTANTS: &[Mutant] = &[
                 "if node.commit_index() < Index::ZERO { return;",
             ),
             (
-                "enqueue_read",
-                "let index = node.commit_index().max(replication.noop_index);",
-                "let index = node.commit_index();",
+                "read_index",
+                "node.commit_index().max(replication.noop_index)",
+                "node.commit_index()",
             ),
         ],
     },
@@ -482,8 +474,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         krate: "raft",
         patches: &[(
             "reject_reads",
-            "for read in self.waiting {",
-            "for read in self.waiting.into_iter().take(0) {",
+            ".chain(self.waiting)",
+            ".chain(self.waiting.into_iter().take(0))",
         )],
     },
     Mutant {

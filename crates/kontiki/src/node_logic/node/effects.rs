@@ -82,7 +82,7 @@ impl<S: StateMachine, W> Node<S, W> {
         self.effects = effects;
     }
 
-    /// Sends the core's health reports and read requests, and starts its disk probe.
+    /// Sends the core's extensions, and starts its disk probe.
     pub(super) fn send_extensions(&mut self) {
         for (to, extension) in self.deferred.extensions.drain(..) {
             self.actions.push(NodeAction::SendExtension(to, extension));

@@ -102,6 +102,7 @@ impl<S: StateMachine, W> Node<S, W> {
     pub fn new(mut core: RaftCore, start: Start, settings: NodeSettings, now: Timestamp) -> Self {
         let mut options = core.options();
         options.allows_fast_failover = true;
+        options.allows_follower_commit = true;
         options.needs_no_space = Some(S::needs_no_space);
         options.session_needs_no_space =
             Some(|content| space::session_needs_no_space(content, S::needs_no_space));

@@ -67,6 +67,7 @@ pub(crate) struct Cluster {
     pub(crate) reporting: Option<Reporting>,
     /// The nodes that neither send nor receive extensions.
     pub(crate) without_reports: Vec<NodeId>,
+    pub(crate) with_follower_commit: Vec<NodeId>,
     /// The number of extensions since it was last printed.
     pub(crate) extensions_sent: u64,
     /// Snapshot transfers in flight, each with its session and minimum index.
@@ -107,6 +108,7 @@ impl Cluster {
             without_two_copies: Vec::new(),
             reporting: None,
             without_reports: Vec::new(),
+            with_follower_commit: Vec::new(),
             extensions_sent: 0,
             transfers: BTreeMap::new(),
             proposals: BTreeMap::new(),
@@ -184,6 +186,7 @@ impl Cluster {
         let (now, genesis) = (self.now, Arc::clone(&self.genesis));
         let mut options = Options::default();
         options.allows_fast_failover = self.allows_fast_failover;
+        options.allows_follower_commit = self.with_follower_commit.contains(&id);
         if self.requires_two_copies && !self.without_two_copies.contains(&id) {
             options.single_copy_filter = Some(|command| command.starts_with(b"exempt"));
         }

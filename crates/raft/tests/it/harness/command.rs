@@ -89,6 +89,9 @@ pub(crate) enum Command {
         /// The nodes that do not support health reports.
         #[arg(key, optional)]
         without_reports: Names,
+        /// The nodes that allow follower commit. The others behave like release 0.1.5.
+        #[arg(key, optional)]
+        follower_commit: Names,
     },
     /// Writes a durable snapshot of a node's applied state.
     Snapshot(Name),

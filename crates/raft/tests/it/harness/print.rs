@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use kontiki_raft::{
     AppendEntries, AppendEntriesReply, AppendResult, Body, Bytes, Change, ChangeSet, Entry,
-    EntryId, MemberRole, Membership, Message, NodeId, Payload, Promotion, ProposalId, ReadMode,
-    ReadRequest, Readmission, RequestVote, RequestVoteReply, Term, VoteKind,
+    EntryId, Extension, ExtensionItem, MemberRole, Membership, Message, NodeId, Payload, Promotion,
+    ProposalId, ReadMode, Readmission, RequestVote, RequestVoteReply, VoteKind,
 };
 
 use super::command::Link;
@@ -107,11 +107,27 @@ impl Names {
         format!("{}/{} -> {} {}", link.from, message.term, link.to, self.body(&message.body))
     }
 
-    pub(crate) fn show_read(&mut self, link: Link, term: Term, request: &ReadRequest) -> String {
-        let (batch, received) = (self.batch(request.batch), request.received);
-        let lease = if request.mode == ReadMode::Lease { " lease" } else { "" };
-        let Link { from, to } = link;
-        format!("{from}/{term} -> {to} ReadRequest batch={batch} received={received}{lease}")
+    /// Formats an extension, unless it is a health report.
+    pub(crate) fn show_extension(&mut self, link: Link, extension: &Extension) -> Option<String> {
+        let items = extension.items.iter().map(|item| self.item(item));
+        let items = items.collect::<Option<Vec<_>>>()?.join(", ");
+        Some(format!("{}/{} -> {} {items}", link.from, extension.term, link.to))
+    }
+
+    fn item(&mut self, item: &ExtensionItem) -> Option<String> {
+        Some(match item {
+            ExtensionItem::Read(request) => {
+                let batch = self.batch(request.batch);
+                let lease = if request.mode == ReadMode::Lease { " lease" } else { "" };
+                format!("ReadRequest batch={batch} received={}{lease}", request.received)
+            }
+            ExtensionItem::CanCommit => "CanCommit".to_owned(),
+            ExtensionItem::Durable(index) => format!("Durable index={index}"),
+            ExtensionItem::ReadAt { batch, index } => {
+                format!("ReadAt batch={} index={index}", self.batch(*batch))
+            }
+            _ => return None,
+        })
     }
 
     /// Formats a message body. Rounds and sessions are omitted for readability.

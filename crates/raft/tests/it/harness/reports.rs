@@ -1,9 +1,7 @@
 //! The health reports of a script's cluster. They share the links with the messages, but are not
-//! printed. Read requests are.
+//! printed. The other extensions are.
 
-use kontiki_raft::{
-    Extension, ExtensionItem, Input, MemberHealth, NodeId, Problem, RaftCore, Tolerance,
-};
+use kontiki_raft::{Extension, Input, MemberHealth, NodeId, Problem, RaftCore, Tolerance};
 
 use super::{
     cluster::{Cluster, Result},
@@ -31,8 +29,7 @@ impl Cluster {
                 inputs.push(Input::ExtensionUnsupported { id: to });
             } else {
                 self.extensions_sent += 1;
-                if let [ExtensionItem::Read(request)] = &extension.items[..] {
-                    let line = self.names.show_read(Link { from, to }, extension.term, request);
+                if let Some(line) = self.names.show_extension(Link { from, to }, &extension) {
                     self.print_line(&line);
                 }
                 self.network.send(Link { from, to }, Parcel::Extension(extension));

@@ -127,6 +127,7 @@ fn start(command: &Command) -> Result<Cluster> {
         without_two_copies,
         reports,
         without_reports,
+        follower_commit,
     } = command
     else {
         return Err("not a cluster".into());
@@ -143,9 +144,7 @@ fn start(command: &Command) -> Result<Cluster> {
             (*cache_bytes_max, &mut config.log_cache_bytes_max),
             (*pending_reads_max, &mut config.pending_reads_max),
         ];
-        let at = usize::try_from(config.id.get()).unwrap_or(usize::MAX) - 1;
-        let priority = priorities.0.get(at).and_then(|&given| u8::try_from(given).ok());
-        config.priority = priority.unwrap_or_default();
+        config.priority = priority_of(config.id, &priorities.0);
         config.purge_entries_min = purge_min.unwrap_or(config.purge_entries_min);
         config.clock_drift_ppm_max = *drift;
         config.awaits_all_founders = *unanimous;
@@ -164,6 +163,7 @@ fn start(command: &Command) -> Result<Cluster> {
     cluster.without_two_copies.clone_from(&without_two_copies.0);
     cluster.reporting = reports.map(|reports| reports.0);
     cluster.without_reports.clone_from(&without_reports.0);
+    cluster.with_follower_commit.clone_from(&follower_commit.0);
     for id in (*nodes + 1..=*nodes + spare).map(NodeId) {
         cluster.start(id, Image::default())?;
     }
@@ -171,6 +171,11 @@ fn start(command: &Command) -> Result<Cluster> {
         cluster.start(id, image(log, *term, None, *commit))?;
     }
     Ok(cluster)
+}
+
+fn priority_of(id: NodeId, priorities: &[u64]) -> u8 {
+    let at = usize::try_from(id.get()).unwrap_or(usize::MAX) - 1;
+    priorities.get(at).and_then(|&given| u8::try_from(given).ok()).unwrap_or_default()
 }
 
 /// Executes any command except `cluster`.

@@ -368,8 +368,8 @@ impl InvariantChecker {
         Ok(())
     }
 
-    /// Checks that all nodes agree on committed entries. The first to commit must be a leader with
-    /// an entry of its own term on a quorum of disks.
+    /// Checks that all nodes agree on committed entries. The first to commit must have an entry of
+    /// its own term on a quorum of disks.
     fn on_commit(&mut self, id: NodeId, from: Index, status: &Status<'_>) -> Result<(), Violation> {
         let upto = status.commit_index;
         let known_upto = self.committed_index();
@@ -395,10 +395,38 @@ impl InvariantChecker {
             Role::Leader => Some(status.soft_state.term),
             _ => self.history(id).incarnation.leads,
         };
-        let Some(leads) = leads else {
-            return Err(format!("{id} was the first to commit {top}, but is not the leader"));
-        };
-        if term != leads {
+        match leads {
+            Some(leads) => self.assert_leader_may_commit(id, leads, top)?,
+            None => self.assert_follower_may_commit(id, top)?,
+        }
+        let mut index = known_upto;
+        while index < upto {
+            index = index.next();
+            let view = &self.history(id).view;
+            let term = view
+                .term_at(index)
+                .ok_or_else(|| format!("{id} committed index {index}, which is not in its log"))?;
+            self.committed.push(term);
+            self.committed_in.push(top.term);
+            if let Some(known) = self.known(EntryId { index, term }) {
+                let entry = known.entry.clone();
+                if let Payload::Membership(membership) = &entry.payload {
+                    self.witnesses.learn(membership, NodeId(0));
+                }
+                self.newly_committed.push(entry);
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that `top` is from the term `leads` in which `id` is the leader, and on a quorum of disks.
+    fn assert_leader_may_commit(
+        &self,
+        id: NodeId,
+        leads: Term,
+        top: EntryId,
+    ) -> Result<(), Violation> {
+        if top.term != leads {
             return Err(format!(
                 "{id}, the leader of term {leads}, committed entry {top} from an earlier term by \
                  counting replicas (§5.4.2)"
@@ -406,7 +434,8 @@ impl InvariantChecker {
         }
         // The leader uses the newest membership in its log, unless it appended that in this step,
         // after counting.
-        let memberships = [self.membership_at(view.last()), self.membership_at(top)];
+        let memberships =
+            [self.membership_at(self.history(id).view.last()), self.membership_at(top)];
         let holds = |id| self.history(id).holds(top);
         // Once a joint membership is committed, even in this step, a quorum of the new voters is
         // sufficient.
@@ -425,22 +454,37 @@ impl InvariantChecker {
                  {memberships:?}"
             ));
         }
-        let mut index = known_upto;
-        while index < upto {
-            index = index.next();
-            let view = &self.history(id).view;
-            let term = view
-                .term_at(index)
-                .ok_or_else(|| format!("{id} committed index {index}, which is not in its log"))?;
-            self.committed.push(term);
-            self.committed_in.push(leads);
-            if let Some(known) = self.known(EntryId { index, term }) {
-                let entry = known.entry.clone();
-                if let Payload::Membership(membership) = &entry.payload {
-                    self.witnesses.learn(membership, NodeId(0));
-                }
-                self.newly_committed.push(entry);
-            }
+        Ok(())
+    }
+
+    /// Checks that `top` is from the follower's term, and on a quorum of just two disks: its own and its
+    /// leader's. The membership must be committed, and neither be joint nor have a witness.
+    fn assert_follower_may_commit(&self, id: NodeId, top: EntryId) -> Result<(), Violation> {
+        // It wrote the entry before the last observation, and may have left the term since.
+        let term = self.history(id).incarnation.term;
+        if top.term != term {
+            return Err(format!(
+                "{id}, a follower in term {term}, committed entry {top} from another term by \
+                 counting replicas (§5.4.2)"
+            ));
+        }
+        let (at, membership) = &self.memberships[self.membership_at(top)];
+        if self.committed_index() < at.index || membership.is_joint() || membership.has_witness() {
+            return Err(format!(
+                "{id} was the first to commit {top}, which only the leader may with the membership \
+                 at {at}: {membership:?}"
+            ));
+        }
+        let Some(&leader) = self.leaders.get(&term).filter(|&&leader| leader != id) else {
+            return Err(format!("{id} was the first to commit {top}, but is no follower"));
+        };
+        let holders: Vec<NodeId> =
+            [leader, id].into_iter().filter(|&node| self.history(node).holds(top)).collect();
+        if !membership.has_quorum(|voter| holders.contains(&voter)) {
+            return Err(format!(
+                "{id} committed {top} without a quorum: of it and its leader {leader}, {holders:?} \
+                 stored the entry; membership {membership:?}"
+            ));
         }
         Ok(())
     }

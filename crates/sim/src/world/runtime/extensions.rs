@@ -1,4 +1,4 @@
-//! The delivery of extensions, which carry the members' health reports.
+//! The delivery of extensions, such as health reports and the leader's announcements.
 
 use kontiki::codec::encode_extension;
 use kontiki_raft::{Extension, NodeId};

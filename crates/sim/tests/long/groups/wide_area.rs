@@ -1,4 +1,4 @@
-//! The round trips that reads and snapshot transfers take between distant hosts.
+//! The round trips that reads, writes and snapshot transfers take between distant hosts.
 
 use std::time::Duration;
 
@@ -36,6 +36,23 @@ fn a_read_at_a_follower_takes_one_round_trip_and_wakes_only_its_group() {
     cluster.run(5_000);
     assert_eq!([1, 2, 3].map(|host| cluster.awake(host)), [0; 3]);
     assert_eq!(cluster.leader(1), leader);
+}
+
+#[test]
+fn a_write_at_a_follower_takes_one_round_trip_and_the_leader_reads_it() {
+    let mut cluster = Cluster::idle(3);
+    cluster.hosts.links.delay = ROUND_TRIP / 2;
+    cluster.run(30_000); // until the leaders are balanced
+    let leader = cluster.leader(1);
+    let before = cluster.count(leader, 1);
+    cluster.run(5_000);
+    // The group is quiescent only before the first write.
+    for written in 1..=2 {
+        assert_eq!(round_trips(&mut cluster, |cluster| _ = cluster.write(after(leader), 1)), 1);
+        assert_eq!(cluster.count(leader, 1), before + written);
+    }
+    cluster.run(5_000);
+    assert_eq!([1, 2, 3].map(|host| cluster.awake(host)), [0; 3]);
 }
 
 /// Returns the round trips that a new replica needs to receive a snapshot of 33 chunks.

@@ -133,10 +133,11 @@ fn assert_round_trips(
     }
 }
 
-/// The round trips of one commit, at the leader and at a follower.
-const COMMIT: [u32; 2] = [1, 2];
+/// The round trips of one commit, at the leader and at a follower. With three voters, a follower needs
+/// no second round trip.
+const COMMIT: [u32; 2] = [1, 1];
 
-/// The same for one read barrier. With three voters, a follower needs no second round trip.
+/// The same for one read barrier.
 const BARRIER: [u32; 2] = [1, 1];
 
 #[test]
