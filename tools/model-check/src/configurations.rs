@@ -5,8 +5,8 @@ use kontiki_raft::NodeId;
 use crate::{
     node::{
         Event::{
-            self, Campaign, Crash, Exited, Heartbeat, LoseVote, Promote, Propose, ProposeExempt,
-            Quiesce, Read, Remove, RollBack, Timeout, Transfer, Wake,
+            self, Campaign, Crash, Exited, Forward, Heartbeat, LeaseRead, LoseVote, Promote,
+            Propose, ProposeExempt, Quiesce, Read, Remove, RollBack, Timeout, Transfer, Wake,
         },
         Setup,
     },
@@ -47,6 +47,8 @@ const PLAIN: Setup = Setup {
     learner: None,
     requires_two_copies: false,
     has_extensions: false,
+    follower_commit: &[],
+    cut: None,
     awaits_all_founders: false,
 };
 const UNANIMOUS: Setup = Setup { awaits_all_founders: true, ..PLAIN };
@@ -57,6 +59,10 @@ const TWO_COPIES: Setup = Setup { requires_two_copies: true, ..WITNESS };
 const THIRD_LEARNS: Setup = Setup { learner: Some(N3), ..PLAIN };
 const FOURTH_LEARNS: Setup = Setup { learner: Some(N4), ..PLAIN };
 const EXTENSIONS: Setup = Setup { has_extensions: true, ..PLAIN };
+const FOLLOWER_COMMIT: Setup = Setup { follower_commit: &[N1, N2, N3, N4], ..EXTENSIONS };
+const FOLLOWER_COMMIT_LEASES: Setup =
+    Setup { is_sticky: true, lease_reader: Some(N1), ..FOLLOWER_COMMIT };
+const FOLLOWER_COMMIT_CUT: Setup = Setup { cut: Some([N1, N3]), ..FOLLOWER_COMMIT };
 
 /// The defaults of a configuration.
 pub(crate) const BASE: Configuration = Configuration {
@@ -162,6 +168,36 @@ const KNOWN_LOSS: &[Step] = &[
     Deliver(N1, N2),
     Deliver(N2, N1),
     LoseAll,
+];
+
+/// n1 has stored a command of n2. The appends and the announcement are in flight.
+const ANNOUNCED: &[Step] =
+    &[Elect { candidate: N1, voter: N2 }, DeliverAll, Perform(N2, Forward), Deliver(N2, N1)];
+
+/// Like [`FIGURE_8`], but n2 has stored `1@1`, and n1 knows that. n3 has learned the term from n2.
+const FIGURE_8_REPLICATED: &[Step] = &[
+    Elect { candidate: N1, voter: N2 },
+    Elect { candidate: N3, voter: N2 },
+    Elect { candidate: N1, voter: N2 },
+    Deliver(N1, N2),
+    Deliver(N2, N1),
+    Deliver(N1, N2),
+    Deliver(N2, N1),
+    Perform(N3, Heartbeat),
+    Deliver(N3, N2),
+    Deliver(N2, N3),
+];
+
+/// Like [`ANNOUNCED`], but n2 has since helped to elect n3, and has lost that vote.
+const ANNOUNCED_BEFORE_LOST_VOTE: &[Step] = &[
+    Elect { candidate: N1, voter: N2 },
+    DeliverAll,
+    Perform(N2, Forward),
+    Deliver(N2, N1),
+    Duplicate(N2),
+    Elect { candidate: N3, voter: N2 },
+    LoseAll,
+    Perform(N2, LoseVote),
 ];
 
 /// The step `model` of `.ci/run`.
@@ -480,6 +516,102 @@ pub(crate) const SHORT: &[Configuration] = &[
         goals: &[Goal::ReadAtDeposedLeader],
         ..BASE
     },
+    Configuration {
+        name: "follower-commit",
+        setup: FOLLOWER_COMMIT,
+        budgets: &[(1, Forward, &[N2]), (1, Crash, &[N1, N2])],
+        deferred_sync: &[N1, N2],
+        term_max: 1,
+        goals: &[Goal::FollowerAhead, Goal::UnsyncedEntry, Goal::CommandApplied],
+        ..BASE
+    },
+    Configuration {
+        name: "follower-commit-read",
+        setup: FOLLOWER_COMMIT,
+        prefix: ANNOUNCED,
+        budgets: &[(1, Read, ALL)],
+        appends_max: 6,
+        goals: &[Goal::ReadBehindFollower, Goal::ReadServed],
+        ..BASE
+    },
+    Configuration {
+        name: "follower-commit-lease",
+        setup: FOLLOWER_COMMIT_LEASES,
+        prefix: ANNOUNCED,
+        budgets: &[(1, LeaseRead, ALL)],
+        goals: &[Goal::Lease, Goal::ReadBehindFollower, Goal::ReadServed],
+        ..BASE
+    },
+    Configuration {
+        name: "follower-commit-older",
+        setup: Setup { follower_commit: &[N1, N2], ..EXTENSIONS },
+        prefix: ANNOUNCED,
+        budgets: &[(1, Read, &[N3]), (1, Crash, &[N1])],
+        deferred_sync: &[N2, N3],
+        goals: &[Goal::ReadBehindFollower, Goal::ReadServed],
+        never: &[Goal::ReadBeforeCommit],
+        ..BASE
+    },
+    Configuration {
+        name: "follower-commit-stall",
+        setup: Setup { cut: Some([N1, N3]), ..FOLLOWER_COMMIT_LEASES },
+        prefix: ANNOUNCED,
+        budgets: &[
+            (1, Heartbeat, &[N1]),
+            (1, Read, &[N1]),
+            (1, LeaseRead, &[N1]),
+            (1, Crash, &[N2]),
+        ],
+        deferred_sync: &[N2],
+        goals: &[Goal::ReadBeforeCommit, Goal::ReadBehindFollower],
+        ..BASE
+    },
+    Configuration {
+        name: "follower-commit-failover",
+        setup: FOLLOWER_COMMIT,
+        prefix: ANNOUNCED,
+        budgets: &[(1, Read, &[N2]), (1, Timeout, &[N3])],
+        appends_max: 2,
+        goals: &[Goal::ReadBehindFollower, Goal::Conflict, Goal::OldEntryCommitted],
+        ..BASE
+    },
+    Configuration {
+        name: "follower-commit-figure-8",
+        setup: FOLLOWER_COMMIT_CUT,
+        prefix: FIGURE_8_REPLICATED,
+        budgets: &[(1, Forward, &[N2]), (1, Timeout, &[N3])],
+        term_max: 4,
+        appends_max: 5,
+        goals: &[Goal::FollowerAhead, Goal::QuorumOverruled],
+        ..BASE
+    },
+    Configuration {
+        name: "follower-commit-lost-vote",
+        setup: FOLLOWER_COMMIT,
+        prefix: ANNOUNCED_BEFORE_LOST_VOTE,
+        goals: &[Goal::TwoLeaders],
+        never: &[Goal::FollowerAhead],
+        ..BASE
+    },
+    Configuration {
+        name: "follower-commit-learner",
+        setup: Setup { learner: Some(N4), ..FOLLOWER_COMMIT },
+        budgets: &[(1, Forward, &[N4])],
+        appends_max: 6,
+        goals: &[Goal::OnlyLearnerHasCopy],
+        never: &[Goal::FollowerAhead],
+        ..BASE
+    },
+    Configuration {
+        name: "follower-commit-removal",
+        setup: FOLLOWER_COMMIT_CUT,
+        prefix: ANNOUNCED,
+        budgets: &[(1, Remove(N3), &[N1]), (1, Read, &[N2])],
+        term_max: 1,
+        appends_max: 10,
+        goals: &[Goal::ReadBehindFollower, Goal::MembershipChanged],
+        ..BASE
+    },
 ];
 
 /// The step `model_long` of `.ci/run`.
@@ -582,6 +714,48 @@ pub(crate) const LONG: &[Configuration] = &[
         term_max: 3,
         appends_max: 6,
         goals: &[Goal::LearnerCommits, Goal::TwoLeaders, Goal::Conflict],
+        ..BASE
+    },
+    Configuration {
+        name: "follower-commit-two-leaders",
+        setup: FOLLOWER_COMMIT,
+        prefix: ANNOUNCED,
+        budgets: &[(1, Read, &[N2, N3]), (1, Timeout, &[N3])],
+        goals: &[Goal::ReadBehindFollower, Goal::Conflict, Goal::OldEntryCommitted],
+        ..BASE
+    },
+    Configuration {
+        name: "follower-commit-promotion",
+        setup: Setup { learner: Some(N3), ..FOLLOWER_COMMIT },
+        prefix: &[
+            Elect { candidate: N1, voter: N2 },
+            DeliverAll,
+            Perform(N2, Forward),
+            Deliver(N2, N1),
+            Deliver(N1, N3),
+            Deliver(N3, N1),
+        ],
+        budgets: &[(1, Promote(N3), &[N1])],
+        term_max: 1,
+        appends_max: 10,
+        goals: &[Goal::FollowerAhead, Goal::MembershipChanged],
+        ..BASE
+    },
+    // The command, its announcement and the joint membership after it are in flight.
+    Configuration {
+        name: "follower-commit-joint-failover",
+        setup: FOLLOWER_COMMIT,
+        prefix: &[
+            Elect { candidate: N1, voter: N2 },
+            DeliverAll,
+            Perform(N1, Remove(N3)),
+            Perform(N2, Forward),
+            Deliver(N1, N2),
+            Deliver(N2, N1),
+        ],
+        budgets: &[(1, Timeout, &[N2, N3]), (1, Read, &[N3])],
+        appends_max: 2,
+        goals: &[Goal::ReadBehindFollower, Goal::TwoLeaders, Goal::Conflict],
         ..BASE
     },
 ];

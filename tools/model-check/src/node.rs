@@ -40,6 +40,10 @@ pub(crate) struct Setup {
     pub(crate) requires_two_copies: bool,
     /// Whether followers send their read requests as extensions. Health reports are always lost.
     pub(crate) has_extensions: bool,
+    /// The nodes that allow follower commit, which needs extensions. The others resemble release 0.1.5.
+    pub(crate) follower_commit: &'static [NodeId],
+    /// Two nodes that cannot reach each other, which keeps a search small.
+    pub(crate) cut: Option<[NodeId; 2]>,
     /// Whether the first election is unanimous. The prefixes elect a leader with a bare quorum.
     pub(crate) awaits_all_founders: bool,
 }
@@ -84,6 +88,8 @@ pub(crate) enum Event {
     Exited(NodeId),
     Heartbeat,
     Propose,
+    /// A follower forwards a command to its leader.
+    Forward,
     /// The leader proposes [`EXEMPT`].
     ProposeExempt,
     Promote(NodeId),
@@ -91,6 +97,8 @@ pub(crate) enum Event {
     Transfer(NodeId),
     /// A linearizable read begins.
     Read,
+    /// The same, but it may rely on the leader's lease.
+    LeaseRead,
     /// The node suspends its timers, whether or not it is idle.
     Quiesce,
     Wake,
@@ -200,6 +208,7 @@ impl Node {
             RaftCore::new(config, recovered, NOW).expect("the durable state is consistent");
         let mut options = core.options();
         options.allows_fast_failover = setup.is_sticky;
+        options.allows_follower_commit = setup.follower_commit.contains(&id);
         if setup.requires_two_copies {
             options.single_copy_filter = Some(|command| command == EXEMPT);
         }
@@ -235,7 +244,8 @@ impl Node {
             | Event::Crash
             | Event::LoseVote
             | Event::RollBack => true,
-            Event::Read => self.read == Read::Idle,
+            Event::Read | Event::LeaseRead => self.read == Read::Idle,
+            Event::Forward => self.core.status().soft_state.leader.is_some_and(|id| id != self.id),
             Event::Sync => self.has_pending_write(),
             Event::Quiesce => !self.core.is_quiescent(),
             Event::Wake => self.core.is_quiescent(),
@@ -257,10 +267,8 @@ impl Node {
             Event::ReceiveExtension(from, extension) => {
                 self.core.step(NOW, Input::Extension { from, extension });
             }
-            Event::Read => {
-                self.read = Read::Pending;
-                self.core.step(NOW, Input::Read { id: ReadId(1), mode: ReadMode::ReadIndex });
-            }
+            Event::Read => self.begin_read(ReadMode::ReadIndex),
+            Event::LeaseRead => self.begin_read(ReadMode::Lease),
             Event::Transfer(to) => self.core.step(NOW, Input::TransferLeadership { to: Some(to) }),
             Event::Sync => self.sync(),
             Event::Timeout => self.core.step(NOW + LONG_DELAY, Input::Timeout),
@@ -270,7 +278,9 @@ impl Node {
                 let deadline = self.core.next_deadline().expect("a leader has a heartbeat timer");
                 self.core.step(deadline, Input::Timeout);
             }
-            Event::Propose => self.propose(format!("{}-{}", self.id, self.log.len()).into()),
+            Event::Propose | Event::Forward => {
+                self.propose(format!("{}-{}", self.id, self.log.len()).into());
+            }
             Event::ProposeExempt => self.propose(Bytes::from_static(EXEMPT)),
             Event::Promote(member) => self.change(Change::Promote(member)),
             Event::Remove(member) => self.change(Change::Remove(member)),
@@ -293,11 +303,19 @@ impl Node {
             self.sync();
             self.poll(&mut sent);
         }
+        let is_cut =
+            |to| self.setup.cut.is_some_and(|cut| cut == [self.id, to] || cut == [to, self.id]);
+        sent.retain(|delivery| !is_cut(delivery.to));
         sent
     }
 
     fn restart(&mut self) {
         *self = Self::start(self.id, self.defers_sync, self.setup, self.disk.clone());
+    }
+
+    fn begin_read(&mut self, mode: ReadMode) {
+        self.read = Read::Pending;
+        self.core.step(NOW, Input::Read { id: ReadId(1), mode });
     }
 
     fn propose(&mut self, command: Bytes) {
@@ -337,10 +355,13 @@ impl Node {
             }
             for outbound in effects.messages.drain(..) {
                 let Envelope { to, message } = self.load(outbound);
-                sent.push(Delivery { to, event: Event::Receive(self.id, message) });
+                // No property depends on the outcome of a proposal.
+                if !matches!(message.body, Body::ProposeReply(_)) {
+                    sent.push(Delivery { to, event: Event::Receive(self.id, message) });
+                }
             }
             for (to, extension) in effects.extensions.drain(..) {
-                if matches!(extension.items[..], [ExtensionItem::Read(_)]) {
+                if !matches!(extension.items[..], [ExtensionItem::Health(_), ..]) {
                     sent.push(Delivery { to, event: Event::ReceiveExtension(self.id, extension) });
                 }
             }

@@ -49,7 +49,10 @@ pub(crate) fn run(
             Step::DeliverAll => deliver(model, &mut state, |_| true)?,
             Step::Deliver(from, to) => deliver(model, &mut state, |action| {
                 IDS[action.node] == to
-                    && matches!(action.event, Event::Receive(id, _) if id == from)
+                    && matches!(
+                     action.event,
+                     Event::Receive(id, _) | Event::ReceiveExtension(id, _) if id == from
+                    )
             })?,
             Step::Perform(id, ref event) => {
                 let action = model.action(id, event.clone());

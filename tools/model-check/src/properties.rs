@@ -202,7 +202,8 @@ impl History {
     }
 
     /// A read covers everything that was committed before it began. A later leader could have
-    /// committed more, so its mere existence at that time is a violation too.
+    /// committed more, so its mere existence at that time is a violation too. The driver waits for the
+    /// read's index, so that must be committed.
     fn check_read(&mut self, View { id, read, .. }: &View) -> Result<(), String> {
         if *read == Read::Idle {
             self.reads.remove(id);
@@ -215,11 +216,24 @@ impl History {
             Read::Ready { length, .. } if length < start.committed => {
                 Err(format!("read safety: {id} reads without entry {}", start.committed))
             }
+            Read::Ready { length, .. } if committed < length => {
+                Err(format!("read safety: {id} waits for entry {length}, which is not committed"))
+            }
             Read::Ready { term, .. } if term < start.term => {
                 Err(format!("read safety: {id} trusts the leader of term {term}, which is deposed"))
             }
             Read::Idle | Read::Pending | Read::Ready { .. } => Ok(()),
         }
+    }
+
+    fn has_read_behind_follower(&self, nodes: &[&View]) -> bool {
+        outrun_leader(nodes)
+            .is_some_and(|leader| self.reads.values().any(|start| leader.commit < start.committed))
+    }
+
+    fn has_read_before_commit(&self, nodes: &[&View]) -> bool {
+        nodes.iter().any(|node| node.is_leader && self.committed.len() < node.log.len())
+            && Goal::ReadServed.is_reached(nodes, self)
     }
 
     /// Counts the disks that hold a committed entry with its content.
@@ -253,6 +267,13 @@ impl History {
         }
         Ok(())
     }
+}
+
+/// Returns a leader that has committed less than one of its followers.
+fn outrun_leader<'a>(nodes: &[&'a View]) -> Option<&'a View> {
+    nodes.iter().copied().filter(|node| node.is_leader).find(|leader| {
+        nodes.iter().any(|node| node.term == leader.term && leader.commit < node.commit)
+    })
 }
 
 fn check_log_matching(nodes: &[&View]) -> Result<(), String> {
@@ -365,6 +386,12 @@ pub(crate) enum Goal {
     ReadServed,
     /// A read has begun on a node that is unaware of a later leader.
     ReadAtDeposedLeader,
+    /// A follower has committed more than the leader of its term.
+    FollowerAhead,
+    /// A read has begun after a follower committed an entry that the leader has not.
+    ReadBehindFollower,
+    /// A read is confirmed while the last entry of the leader is not committed anywhere.
+    ReadBeforeCommit,
 }
 
 impl Goal {
@@ -430,6 +457,9 @@ impl Goal {
             Self::ReadAtDeposedLeader => nodes.iter().any(|node| {
                 history.reads.get(&node.id).is_some_and(|start| node.term < start.term)
             }),
+            Self::FollowerAhead => outrun_leader(nodes).is_some(),
+            Self::ReadBehindFollower => history.has_read_behind_follower(nodes),
+            Self::ReadBeforeCommit => history.has_read_before_commit(nodes),
             Self::UnsyncedEntry => nodes.iter().any(|node| node.log != node.durable),
             Self::MembershipChanged => committed.any(|(item, _)| {
                 matches!(item.content, Content::Membership(voters) if !voters.is_joint())

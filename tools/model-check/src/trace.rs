@@ -87,6 +87,7 @@ fn describe_event(event: &Event) -> String {
             format!("receives from {from} in term {}: {:?}", extension.term, extension.items)
         }
         Event::Read => "begins a read".to_owned(),
+        Event::LeaseRead => "begins a lease read".to_owned(),
         Event::Transfer(id) => format!("transfers leadership to {id}"),
         Event::LoseVote => "restarts as corrupt, without its vote".to_owned(),
         Event::RollBack => "restarts from an older copy of its disk".to_owned(),
@@ -96,6 +97,7 @@ fn describe_event(event: &Event) -> String {
         Event::Exited(id) => format!("receives an exit report for {id}"),
         Event::Heartbeat => "sends heartbeats".to_owned(),
         Event::Propose => "proposes a command".to_owned(),
+        Event::Forward => "forwards a command".to_owned(),
         Event::ProposeExempt => "proposes an exempt command".to_owned(),
         Event::Promote(id) => format!("proposes to promote {id}"),
         Event::Remove(id) => format!("proposes to remove {id}"),

@@ -5,6 +5,7 @@ mod batches;
 mod copies;
 mod core;
 mod failover;
+mod follower_commit;
 mod groups;
 mod identity;
 mod latency;
@@ -75,6 +76,17 @@ pub const MODEL_CHECKED: &[(&str, &str)] = &[
     ("reads: trust a follower that lacks", "read-rollback"),
     ("reads: trust a follower that is known", "read-known-loss"),
     ("reads: vouch for the leader", "read-lost-vote"),
+    ("follower commit: read without", "follower-commit-read"),
+    ("follower commit: serve a lease read", "follower-commit-lease"),
+    ("follower commit: count an entry of an earlier term", "follower-commit-figure-8"),
+    ("follower commit: announce an entry before", "follower-commit"),
+    ("follower commit: count the follower's entry before", "follower-commit"),
+    ("follower commit: count a corrupt", "follower-commit-lost-vote"),
+    ("follower commit: count a follower that completes no quorum", "follower-commit-learner"),
+    ("follower commit: reply with an uncommitted", "follower-commit-older"),
+    ("follower commit: complete a follower's read", "follower-commit-failover"),
+    ("follower commit: take a restart", "follower-commit-stall"),
+    ("follower commit: trust old evidence", "follower-commit-stall"),
 ];
 
 /// Returns all mutants.
@@ -96,6 +108,7 @@ pub fn all() -> impl Iterator<Item = &'static Mutant> {
         failover::MUTANTS,
         copies::MUTANTS,
         latency::MUTANTS,
+        follower_commit::MUTANTS,
         working_members::MUTANTS,
         batches::MUTANTS,
     ]
