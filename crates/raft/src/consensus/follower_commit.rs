@@ -18,6 +18,9 @@
 //!
 //! If the disks of all followers stall, an announced entry cannot commit. That must not stop reads. A
 //! follower that still has not stored an entry after a read began cannot have committed it before.
+//!
+//! There is no such proof for an entry that is still in transit, because a restarted follower gives the
+//! same reply. Nothing is therefore announced over a link with a backlog.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +31,7 @@ use super::{
 };
 use crate::{
     AppendEntriesReply, AppendResult, Extension, ExtensionItem, Index, NodeId, ProgressState,
-    Round, Timestamp, flow::progress::Progress,
+    Round, Timestamp, flow::progress::Progress, health::liveness,
 };
 
 /// The follower's side, for one leader and term.
@@ -206,6 +209,7 @@ impl Committer {
             && progress.is_counted()
             && progress.state() == ProgressState::Replicate
             && !progress.report.is_full
+            && !liveness::is_backlogged(node, progress)
             && is_membership_committed
             && is_quorum_with(node, id)
     }

@@ -44,6 +44,11 @@ const DOUBLINGS_MAX: u32 = 6;
 /// lag for minutes.
 const WAIT_MAX: Duration = Duration::from_secs(16);
 
+/// Returns how long `bytes` take at the assumed minimum bandwidth.
+pub(super) fn transfer_time(bytes: usize) -> Duration {
+    Duration::from_millis(u64::try_from(bytes / BYTES_PER_MILLI).unwrap_or(u64::MAX))
+}
+
 /// Link estimates derived from a follower's replies.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Link {
@@ -144,8 +149,7 @@ impl Link {
         wait_min: Duration,
     ) -> bool {
         let timeout = self.reply_timeout();
-        let millis = u64::try_from(bytes / BYTES_PER_MILLI).unwrap_or(u64::MAX);
-        let transfer = Duration::from_millis(millis);
+        let transfer = transfer_time(bytes);
         let wait =
             timeout.max(wait_min).saturating_add(transfer).saturating_mul(1 << self.doublings);
         let wait = wait.saturating_add(self.delivery_time * 3 / 2).min(WAIT_MAX);

@@ -2,7 +2,11 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use super::{link::Link, sending::Sending, stored::StoredWindow};
+use super::{
+    link::{self, Link},
+    sending::Sending,
+    stored::StoredWindow,
+};
 use crate::{
     Index, NodeId, ProgressState, ProgressStatus, Readmission, Report, Round, Session, Timestamp,
     repair::corruption::CorruptFollower,
@@ -225,6 +229,12 @@ impl Progress {
     /// Returns the longest time that the delivery of a message with entries has taken recently.
     pub(crate) fn delivery_time(&self) -> Duration {
         self.link.delivery_time()
+    }
+
+    /// Returns a pessimistic estimate of how long the entries in flight take to arrive.
+    pub(crate) fn backlog_time(&self, now: Timestamp) -> Duration {
+        let waited = self.oldest_in_flight().map_or(Duration::ZERO, |sent| now - sent);
+        link::transfer_time(self.window_bytes).max(self.delivery_time()).max(waited)
     }
 
     /// Returns the smoothed round-trip time, once the follower has replied.

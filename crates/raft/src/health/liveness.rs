@@ -6,6 +6,7 @@
 //! | [`is_silent`] | 1/2 | the acknowledged round |
 //! | [`is_responsive`], [`supports_quorum`] | 1 | the acknowledged round |
 //! | [`is_keeping_up`] | 1 | the sending of the oldest entries in flight |
+//! | [`is_backlogged`] | 1 | the same, or an estimate of their delivery time |
 //! | [`is_heard`], [`may_supply_copy`] | 2 | the arrival of a reply |
 //! | [`has_stopped_replying`] | 2 | the arrival of a reply, in heartbeat intervals |
 //! | [`has_stopped_storing`] | 2 | the last advance of a lagging follower, in heartbeat intervals |
@@ -60,6 +61,11 @@ pub(crate) fn supports_quorum(node: &Node, progress: &Progress) -> bool {
 /// Returns whether a follower has entries in flight, and can be expected to acknowledge them in a moment.
 pub(crate) fn is_keeping_up(node: &Node, progress: &Progress) -> bool {
     progress.oldest_in_flight().is_some_and(|sent| node.now < sent + node.config.election_timeout)
+}
+
+/// Returns whether the entries in flight to a follower may take too long for a read to wait for them.
+pub(crate) fn is_backlogged(node: &Node, progress: &Progress) -> bool {
+    node.config.election_timeout <= progress.backlog_time(node.now)
 }
 
 /// Returns whether a follower's replies still arrive, however late.

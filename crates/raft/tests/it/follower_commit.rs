@@ -75,6 +75,39 @@ fn a_read_during_writes_takes_at_most_one_round_trip_and_one_sync() {
     }
 }
 
+/// Reads would wait for an announced entry, so none is announced behind a backlog.
+#[test]
+fn a_write_on_a_slow_link_does_not_delay_reads() {
+    fn one_huge_entry(cluster: &mut Cluster<WideArea>) {
+        cluster.write_at(N2, vec![0; 2_000_000].into());
+    }
+    fn a_second_large_entry(cluster: &mut Cluster<WideArea>) {
+        cluster.write_at(N2, vec![0; 400_000].into());
+        cluster.run_for(Duration::from_secs(20));
+        cluster.write_at(N2, vec![0; 400_000].into());
+    }
+    fn many_entries_of_the_leader(cluster: &mut Cluster<WideArea>) {
+        for _ in 0..80 {
+            cluster.write_at(N1, vec![0; 10_000].into());
+            cluster.run_for(millis(20));
+        }
+        cluster.write_at(N2, Bytes::new());
+    }
+    let loads = [one_huge_entry, a_second_large_entry, many_entries_of_the_leader];
+    let served = loads.map(|load| {
+        let mut cluster = start(COMMITTING);
+        cluster.network.bytes_per_second = 100_000;
+        load(&mut cluster);
+        cluster.run_for(millis(300));
+        [N1, N2, N3].map(|at| {
+            cluster.step(at, Input::Read { id: ReadId(1), mode: ReadMode::ReadIndex });
+            cluster.run_for(millis(55));
+            cluster.nodes[&at].reads.contains_key(&ReadId(1))
+        })
+    });
+    assert_eq!(served, [[true; 3]; 3]);
+}
+
 /// The leader has no report of the stall yet.
 #[test]
 fn a_follower_that_applies_early_gets_the_commit_index_when_its_disk_stalls() {

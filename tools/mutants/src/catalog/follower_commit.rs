@@ -60,6 +60,10 @@ pub(super) const MUTANTS: &[Mutant] = &[
         &[("Committer::can_commit", "&& !progress.report.is_full", "")],
     ),
     core(
+        "follower commit: announce behind a backlog",
+        &[("Committer::can_commit", "&& !liveness::is_backlogged(node, progress)", "")],
+    ),
+    core(
         "follower commit: reply with an uncommitted index",
         &[("Reads::on_confirmed", "read.index <= node.commit_index()", "true")],
     ),
