@@ -4,7 +4,7 @@
 //! name. Until it is a segment again, it is named `recycled-N`, and a restart deletes it.
 
 use std::{
-    mem,
+    io, mem,
     path::{Path, PathBuf},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
@@ -156,7 +156,8 @@ impl RecyclingPool {
         })
     }
 
-    /// Takes the oldest ready file of at least `bytes`.
+    /// Takes the oldest ready file of at least `bytes`. It skips and deletes those that another program
+    /// has linked or removed since their preparation.
     #[must_use]
     pub fn take(&self, bytes: u64) -> Option<Recycled> {
         let fits = |purged: &mut Purged| {
@@ -164,9 +165,15 @@ impl RecyclingPool {
                 && bytes <= purged.bytes
                 && !self.spares.is_oversized(purged.bytes)
         };
-        let taken = self.files().extract_if(.., fits).next()?;
-        let Stage::Ready(file) = taken.stage else { return None };
-        Some(Recycled { path: taken.path, file })
+        loop {
+            let Purged { path, stage, .. } = self.files().extract_if(.., fits).next()?;
+            if let Stage::Ready(file) = stage
+                && has_one_name(&**file.raw())
+            {
+                return Some(Recycled { path, file });
+            }
+            drop(self.spares.disk().remove(&path)); // if this fails, the next start removes the file
+        }
     }
 
     /// Returns the total size of the files.
@@ -203,7 +210,10 @@ impl RecyclingPool {
         let mut removal = FileRemoval::new(self.spares.disk(), dir);
         let mut result = Ok(());
         for path in &paths {
-            result = result.and(removal.remove(path).map_err(DiskError::making("remove", path)));
+            match removal.remove(path) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                removed => result = result.and(removed.map_err(DiskError::making("remove", path))),
+            }
         }
         result.and(removal.sync().map_err(DiskError::io("sync", dir)))
     }

@@ -487,12 +487,12 @@ fn a_file_with_another_link_is_not_reused() {
 
     use kontiki_disk::RealDisk;
 
-    for linked in [None, Some(".wal"), Some("recycled-")] {
+    for linked in [None, Some("segment"), Some("purged"), Some("prepared")] {
         let dir = tempfile::tempdir().unwrap();
         let (data, copy) = (dir.path().join("data"), dir.path().join("copy"));
         let open = || Log::open(Arc::new(RealDisk), &data, &request(), options()).unwrap().0;
-        let link = |part, at: usize| {
-            (linked == Some(part)).then(|| {
+        let link = |stage, part, at: usize| {
+            (linked == Some(stage)).then(|| {
                 fs::hard_link(&files(&RealDisk, &data, part)[at], &copy).unwrap();
                 fs::read(&copy).unwrap()
             })
@@ -500,19 +500,36 @@ fn a_file_with_another_link_is_not_reused() {
         let mut log = open();
         log.recycling_gate().open();
         (0..3).for_each(|_| append(&mut log, OLD, 3008).unwrap());
-        let content = link(".wal", 1);
+        let content = link("segment", ".wal", 1);
         purge_all(&mut log).unwrap();
-        let content = content.or_else(|| link("recycled-", 0));
+        let content = content.or_else(|| link("purged", "recycled-", 0));
         upkeep(&log).unwrap();
+        let content = content.or_else(|| link("prepared", "recycled-", 0));
         append(&mut log, b'n', 3008).unwrap();
 
         let version = fs::read(files(&RealDisk, &data, ".wal").pop().unwrap()).unwrap()[8];
-        assert_eq!(version, if linked.is_some() { 1 } else { 2 });
+        assert_eq!(version, if linked.is_some() { 1 } else { 2 }, "{linked:?}");
         assert!(fs::read(&copy).ok() == content, "{linked:?}");
         assert_eq!(files(&RealDisk, &data, "recycled-"), [] as [PathBuf; 0]);
         drop(log);
         let read = open().reader().read(Index(4)..=Index(4), 1).unwrap();
         assert_eq!(read, [entry(Index(4), vec![b'n'; 3008 - OVERHEAD])]);
+    }
+}
+
+#[test]
+fn a_purged_file_that_another_program_has_deleted_fails_no_rotation_and_no_erasure() {
+    for is_erased in [false, true] {
+        let disk = SimDisk::new();
+        let mut log = before_purge(&disk);
+        purge_all(&mut log).unwrap();
+        upkeep(&log).unwrap();
+        disk.lose(&pool(&disk)[0]);
+        if is_erased {
+            erase(&mut log).unwrap();
+        }
+        rotate(&disk, &mut log, 1, 1344);
+        assert!(!is_recycled(&disk, &current(&disk)));
     }
 }
 
