@@ -627,6 +627,24 @@ fn erasing_leaves_no_purged_data_in_the_pool_a_sealed_segment_or_the_current_one
     }
 }
 
+#[test]
+fn erasing_covers_the_next_segment_of_an_interrupted_rotation() {
+    let disk = SimDisk::new();
+    let mut log = before_purge(&disk);
+    append(&mut log, b'n', 3008).unwrap();
+    purge_all(&mut log).unwrap();
+    upkeep(&log).unwrap();
+    // The write of the seal follows the header, its sync, the rename and the sync of the directory.
+    disk.fail_at(disk.ops() + 5, Fault::NoSpace);
+    assert!(matches!(append(&mut log, b'n', 3008), Err(LogError::NoSpace { .. })));
+    assert!(is_recycled(&disk, &current(&disk)) && has_old_contents(&disk));
+    let expected = observe(&disk).unwrap();
+    erase(&mut log).unwrap();
+    assert!(!has_old_contents(&disk));
+    disk.crash(0);
+    assert_recovers(&disk, &expected, "erased");
+}
+
 /// The next header would be in a sector that has old contents.
 #[test]
 fn a_power_loss_during_an_erasure_exposes_no_old_contents() {
