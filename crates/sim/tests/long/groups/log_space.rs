@@ -238,7 +238,8 @@ fn a_host_reports_a_full_disk_while_a_required_snapshot_does_not_fit() {
     let small = after(leader);
     cluster.hosts.disk(small).set_capacity(4 * MIB);
     cluster.hosts.set_costs(small, 1, |costs| costs.snapshot_bytes = 4 << 20);
-    (0..100).for_each(|_| write_eventually(&mut cluster, leader, 1));
+    // After many more, the leader purges what the host needs, and may send it a snapshot that fits.
+    (0..70).for_each(|_| write_eventually(&mut cluster, leader, 1));
     cluster.run(5_000);
     assert_stays_full(&mut cluster, small);
     write_eventually(&mut cluster, small, 2);
@@ -246,7 +247,7 @@ fn a_host_reports_a_full_disk_while_a_required_snapshot_does_not_fit() {
     cluster.hosts.set_costs(small, 1, |costs| costs.snapshot_bytes = 0);
     cluster.run(15_000);
     assert!(!cluster.status(small).is_storage_full);
-    assert_eq!(cluster.count(small, 1), 100);
+    assert_eq!(cluster.count(small, 1), 70);
 }
 
 /// The follower holds back entries until it has purged, and only a deletion can make its snapshot fit.
