@@ -185,12 +185,11 @@ fn a_follower_reveals_no_entry_of_an_earlier_term() {
         world.crash(former);
         assert!(world.run_until(Duration::from_secs(10), |world| leader(world).is_some()).unwrap());
         let follower = if leader(&world) == Some(second) { third } else { second };
-        world.stall(follower, Duration::from_secs(20));
+        world.stall(follower, Duration::from_millis(700));
         world.run_for(Duration::from_millis(300)).unwrap();
         world.write(follower, Some(0), 3, 0).unwrap();
         world.run_for(Duration::from_millis(300)).unwrap();
         assert_eq!(world.committed_index(), committed, "seed {seed}");
-        world.end_stall(follower);
         write(&mut world, follower, 4).unwrap();
     }
 }

@@ -49,7 +49,9 @@ fn a_write_at_a_follower_takes_one_round_trip_and_the_leader_reads_it() {
     // The group is quiescent only before the first write.
     for written in 1..=2 {
         assert_eq!(round_trips(&mut cluster, |cluster| _ = cluster.write(after(leader), 1)), 1);
-        assert_eq!(cluster.count(leader, 1), before + written);
+        let raft = cluster.raft(leader, 1);
+        let count = cluster.wait(async move { raft.read(Ledger::count).await }).unwrap();
+        assert_eq!(count, before + written);
     }
     cluster.run(5_000);
     assert_eq!([1, 2, 3].map(|host| cluster.awake(host)), [0; 3]);
