@@ -71,7 +71,8 @@ pub struct Status {
     pub membership_at: EntryId,
     /// The time of this status on the node's clock.
     pub now: Timestamp,
-    /// The expiry time of the leader's read lease, if it holds one.
+    /// The expiry time of the leader's read lease, if it holds one. A follower may still have committed
+    /// more than the leader, so use a read barrier.
     pub lease_until: Option<Timestamp>,
     /// The target of the leadership transfer in progress.
     pub transfer_to: Option<NodeId>,

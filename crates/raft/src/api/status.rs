@@ -58,7 +58,8 @@ pub struct Status<'a> {
     pub membership: &'a Membership,
     /// The entry that introduced the current membership.
     pub membership_at: EntryId,
-    /// The expiry time of the leader's read lease, if it holds one.
+    /// The expiry time of the leader's read lease, if it holds one. A follower may still have committed
+    /// more than the leader, so request a read index.
     pub lease_until: Option<Timestamp>,
     /// The target of the leadership transfer in progress.
     pub transfer_to: Option<NodeId>,
