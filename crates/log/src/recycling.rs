@@ -1,4 +1,4 @@
-//! Decides which segments of a standalone log are reused, and tracks the old contents in them.
+//! Decides which segments of a log are reused, and tracks the old contents in them.
 //!
 //! `kontiki-disk` has the files' format, and the argument that recovery is unaffected.
 
@@ -6,7 +6,7 @@ use std::{
     collections::BTreeMap,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
 };
 
@@ -17,16 +17,46 @@ use crate::segment::Segment;
 /// Lets a log recycle its segments, from any thread. Version 0.1.5 cannot open such a log, so the gate
 /// is closed whenever a log is opened.
 #[derive(Clone, Debug, Default)]
-pub struct RecyclingGate(Arc<AtomicBool>);
+pub struct RecyclingGate(Arc<Gate>);
+
+#[derive(Debug, Default)]
+struct Gate {
+    was_opened: AtomicBool,
+    vetoes: AtomicUsize,
+}
+
+/// Keeps a [`RecyclingGate`] closed while it exists. Each state machine of a log begins with one.
+#[derive(Debug)]
+pub struct RecyclingVeto(RecyclingGate);
 
 impl RecyclingGate {
-    /// Allows the reuse of the segments that are purged from now on.
+    /// Allows the reuse of the segments that are purged from now on, except during a veto.
     pub fn open(&self) {
-        self.0.store(true, Ordering::Relaxed);
+        self.0.was_opened.store(true, Ordering::SeqCst);
+    }
+
+    /// Closes the gate until the result is dropped.
+    #[must_use]
+    pub fn veto(&self) -> RecyclingVeto {
+        self.0.vetoes.fetch_add(1, Ordering::SeqCst);
+        RecyclingVeto(self.clone())
     }
 
     fn is_open(&self) -> bool {
-        self.0.load(Ordering::Relaxed)
+        self.0.was_opened.load(Ordering::SeqCst) && self.0.vetoes.load(Ordering::SeqCst) == 0
+    }
+}
+
+impl RecyclingVeto {
+    /// Ends the veto, and [opens](RecyclingGate::open) the gate.
+    pub fn lift(self) {
+        self.0.open();
+    }
+}
+
+impl Drop for RecyclingVeto {
+    fn drop(&mut self) {
+        self.0.0.vetoes.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
@@ -34,7 +64,7 @@ impl RecyclingGate {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Unerased {
     pub(crate) erasure: Erasure,
-    /// The end of the seal, or `None` while the segment is written.
+    /// The end of the last frame, or `None` while the segment is written.
     pub(crate) sealed_at: Option<u64>,
 }
 
@@ -46,7 +76,7 @@ pub(crate) struct Recycling {
     /// The sizes of the segments that this process has created, and written without a failure. After
     /// a failed sync, the page cache can differ from the disk, and would yield wrong old words.
     reusable: BTreeMap<u32, u64>,
-    pub(crate) unerased: BTreeMap<u32, Unerased>,
+    unerased: BTreeMap<u32, Unerased>,
 }
 
 impl Recycling {
@@ -80,6 +110,35 @@ impl Recycling {
             }
             _ => Ok(false),
         }
+    }
+
+    /// Records that a segment has been replaced with another file.
+    pub(crate) fn on_replacement(&mut self, number: u32) {
+        self.reusable.remove(&number);
+        self.unerased.remove(&number);
+    }
+
+    /// Returns the oldest segment that has old contents.
+    pub(crate) fn next_unerased(&self) -> Option<u32> {
+        self.unerased.keys().next().copied()
+    }
+
+    /// Erases some old contents of a [raw](Segment::raw) segment, and returns `true` if none remain.
+    /// The frames of the current segment end at `tail_offset`.
+    pub(crate) fn erase_some(
+        &mut self,
+        segment: &Segment,
+        tail_offset: u64,
+    ) -> Result<bool, DiskError> {
+        let Some(Unerased { erasure, sealed_at }) = self.unerased.get_mut(&segment.number) else {
+            return Ok(true);
+        };
+        let is_erased =
+            erasure.step(&*segment.file, &segment.path, sealed_at.unwrap_or(tail_offset))?;
+        if is_erased {
+            self.unerased.remove(&segment.number);
+        }
+        Ok(is_erased)
     }
 
     /// Completes the removal of the segments before `kept`.

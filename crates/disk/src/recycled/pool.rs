@@ -24,7 +24,7 @@ const SMALLEST_DIVISOR: u64 = 4;
 /// The pool holds at most the bytes of this many segments of the largest size.
 const KEPT_SEGMENTS_MAX: u64 = 4;
 
-/// It is emptied when the free space falls below this many, which is well above any reserve.
+/// It is emptied when the free space falls below this many, which is well above the log's reserve.
 const FREE_SEGMENTS_MIN: u64 = 16;
 
 /// The purged segments of one directory. Clones share the same pool.

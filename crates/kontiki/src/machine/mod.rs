@@ -150,8 +150,9 @@ pub trait StateMachine: Send + 'static {
         false
     }
 
-    /// Returns whether a standalone node may overwrite purged log segments, which makes large writes
-    /// faster. Kontiki 0.1.5 cannot open such a log, so return `false` while you may roll back to it.
+    /// Returns whether the node may overwrite purged log segments, which makes large writes faster.
+    /// Kontiki 0.1.5 cannot open such a log, so return `false` while you may roll back to it. A host
+    /// needs the consent of all its running replicas, except witnesses.
     ///
     /// Called between batches until it returns `true`, which is the default.
     #[doc(alias("recycle", "rollback"))]

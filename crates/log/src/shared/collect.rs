@@ -14,7 +14,7 @@ use kontiki_raft::Entry;
 use super::{
     GroupId, GroupReader, PurgeRequest,
     directory::BLOCK_BYTES,
-    frames::{Body, FrameWriter},
+    frames::{Body, FrameWriter, SegmentMaker},
     index::{GroupLog, SharedIndex},
     layout::ignore_missing,
     rewrite::{self, Progress, Rewrite},
@@ -186,8 +186,8 @@ impl Collector {
         }
     }
 
-    /// Deletes the oldest segment if no group needs it.
-    fn delete_oldest(&self, frames: &FrameWriter) -> Result<bool, LogError> {
+    /// Deletes the oldest segment if no group needs it, or keeps its file for a reuse.
+    fn delete_oldest(&self, frames: &mut FrameWriter) -> Result<bool, LogError> {
         let mut index = self.index.lock();
         let needed = index.pins().first().map_or(u32::MAX, |(segment, _)| *segment);
         let needed = needed.min(frames.position.segment.number);
@@ -196,13 +196,17 @@ impl Collector {
         };
         let (segment, _) = oldest.remove();
         drop(index);
-        let dir = &frames.maker.dir;
-        let mut removal = FileRemoval::new(&*frames.maker.disk, dir);
-        removal.remove(&segment.path).map_err(LogError::io("remove", &segment.path))?;
+        let SegmentMaker { disk, dir, recycling, .. } = &mut frames.maker;
+        let mut removal = FileRemoval::new(&**disk, dir);
+        if !recycling.keep(&segment)? {
+            removal.remove(&segment.path).map_err(LogError::io("remove", &segment.path))?;
+        }
+        let kept = segment.number + 1;
         drop(segment);
         // A later segment must not disappear before this one.
-        removal.sync().map_err(LogError::io("sync", dir))?;
-        Ok(true)
+        let synced = removal.sync().map_err(LogError::io("sync", dir));
+        recycling.on_removal(kept, synced.is_ok());
+        synced.map(|()| true)
     }
 
     /// Returns the oldest segment if the log has enough garbage to justify freeing it.
@@ -405,7 +409,7 @@ impl Collector {
             Progress::More => self.rewrite = Some(rewrite),
             // Corruption may have been detected in a replica since the rewrite began.
             Progress::Done if self.reappend_metadata(rewrite.number(), frames)? => {
-                rewrite.install(&frames.maker)?;
+                rewrite.install(&mut frames.maker)?;
             }
             Progress::Done => return Ok(false),
             Progress::Unreadable(request) => {

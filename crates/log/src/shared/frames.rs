@@ -5,8 +5,8 @@
 use std::{path::PathBuf, sync::Arc};
 
 use kontiki_disk::{
-    Disk, FRAME_ALIGN, FrameSpec, SEGMENT_HEADER_BYTES, SEGMENT_USER_BYTES, SegmentHeader,
-    SegmentMagic, SparePool, ZeroFill, encode_frame, first_segment_bytes, frame_len,
+    Disk, DiskError, FRAME_ALIGN, FrameSpec, SEGMENT_HEADER_BYTES, SEGMENT_USER_BYTES,
+    SegmentHeader, SegmentMagic, SparePool, Tail, ZeroFill, first_segment_bytes, frame_len,
 };
 use kontiki_raft::{Entry, StoreId};
 
@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     LogError,
-    recover::write_durably,
+    recycling::Recycling,
     reserve::segment_limit,
     segment::{self, Segment},
 };
@@ -83,7 +83,7 @@ pub(super) struct Position {
     pub(super) unrepeated: Vec<Manifest>,
 }
 
-/// Creates segments from preallocated files.
+/// Creates segments from preallocated files and purged segments.
 #[derive(Debug)]
 pub(super) struct SegmentMaker {
     pub(super) disk: Arc<dyn Disk>,
@@ -91,6 +91,7 @@ pub(super) struct SegmentMaker {
     pub(super) store: StoreId,
     pub(super) seed: u64,
     pub(super) spares: SparePool,
+    pub(super) recycling: Recycling,
     /// The configured segment size.
     pub(super) segment_bytes: u64,
     /// The size of new segments is limited to this, which is smaller on a small disk.
@@ -107,20 +108,26 @@ impl SegmentMaker {
         index: &SharedIndex,
     ) -> Result<Position, LogError> {
         let file_bytes = SEGMENT_HEADER_BYTES + bytes;
-        // A large frame is admitted by its own size. Rounding that up could take the whole reserve.
-        // The limit is measured again, because other files may have grown since the last segment.
-        let spare = if self.size_limit_for(self.unused_bytes(), index) < file_bytes {
-            self.spares.take_unrounded(file_bytes, may_take_reserve)?
+        let path = segment::path(&self.dir, number);
+        let (segment, header) = if let Some(purged) = self.recycling.pool.take(file_bytes) {
+            let header = self.header((number, seq), purged.bytes());
+            let view = purged.become_segment(&*self.disk, &path, &header)?;
+            (Segment::recycled(number, path, view, header.salt), header)
         } else {
-            self.spares.take(file_bytes, may_take_reserve)?
+            // A large frame is admitted by its own size. Rounding that up could take the whole reserve.
+            // The limit is measured again, because other files may have grown since the last segment.
+            let spare = if self.size_limit_for(self.unused_bytes(), index) < file_bytes {
+                self.spares.take_unrounded(file_bytes, may_take_reserve)?
+            } else {
+                self.spares.take(file_bytes, may_take_reserve)?
+            };
+            let header = self.header((number, seq), spare.bytes());
+            let file = spare.become_segment(&*self.disk, &path, &header)?;
+            (Segment::new(number, path, file, header.salt), header)
         };
-        let (header, path) =
-            (self.header((number, seq), spare.bytes()), segment::path(&self.dir, number));
-        let file = spare.become_segment(&*self.disk, &path, &header)?;
-        let segment = Arc::new(Segment::new(number, path, file, header.salt));
-        index.lock().segments.insert(number, (Arc::clone(&segment), header.bytes));
+        index.lock().segments.insert(number, (segment.raw(), header.bytes));
         self.resize_spares(number, header.bytes, index);
-        Ok(Position::start(segment, header.bytes, seq))
+        Ok(Position::start(Arc::new(segment), header.bytes, seq))
     }
 
     /// Returns the header of the segment that follows frame `seq`.
@@ -137,10 +144,10 @@ impl SegmentMaker {
         }
     }
 
-    /// The free space of the disk, plus the spares.
+    /// The free space of the disk, plus the spares and the purged segments.
     fn unused_bytes(&self) -> u64 {
         let free = self.disk.space(&self.dir).map_or(u64::MAX, |space| space.free);
-        free.saturating_add(self.spares.bytes())
+        free.saturating_add(self.spares.bytes() + self.recycling.pool.bytes())
     }
 
     fn size_limit_for(&self, unused_bytes: u64, index: &SharedIndex) -> u64 {
@@ -164,10 +171,11 @@ impl SegmentMaker {
     }
 }
 
-/// An encoded frame that is not durable yet.
+/// A frame that is not durable yet.
 #[derive(Debug)]
 pub(super) struct Unfinished {
     pub(super) bytes: Vec<u8>,
+    spec: FrameSpec,
     crc: u32,
     manifest: Manifest,
     sections: Vec<Section>,
@@ -206,7 +214,7 @@ impl FrameWriter {
         if !is_essential && self.maker.spares.count() == 0 {
             self.maker.spares.fill()?; // until this succeeds, the current segment is the reserve
         }
-        let frame = self.position.encode(DATA, body, 0);
+        let frame = self.encode(DATA, body, 0)?;
         if !is_essential {
             let Position { ref segment, offset, segment_bytes, .. } = self.position;
             let record = offset..offset + frame.bytes.len() as u64;
@@ -289,6 +297,7 @@ impl FrameWriter {
         let next = self.maker.create(after, bytes, may_take_reserve, &self.index)?;
         self.position.unrepeated.clear();
         let sealed = self.write(SEAL, 0);
+        self.maker.recycling.on_rotation(self.position.offset, &next.segment, next.segment_bytes);
         (self.position, self.unfinished) = (next, None);
         self.zero_fill = ZeroFill::default();
         match sealed {
@@ -300,8 +309,30 @@ impl FrameWriter {
 
     /// Writes a frame without sections, of at least `len_min` bytes.
     fn write(&mut self, kind: u8, len_min: usize) -> Result<(), LogError> {
-        self.unfinished = Some(self.position.encode(kind, Body::default(), len_min));
+        self.unfinished = Some(self.encode(kind, Body::default(), len_min)?);
         self.finish()
+    }
+
+    /// Encodes the next frame. If it would look like the segment's old contents, erases those first.
+    fn encode(&mut self, kind: u8, body: Body, len_min: usize) -> Result<Unfinished, LogError> {
+        let mut frame = self.position.lay_out(kind, body, len_min);
+        while !self.position.try_encode(&mut frame) {
+            self.erase_some(self.position.segment.number)?;
+        }
+        Ok(frame)
+    }
+
+    /// Erases some old contents of a recycled segment. No frame may be unfinished.
+    pub(super) fn erase_some(&mut self, number: u32) -> Result<(), LogError> {
+        let segment = Arc::clone(&self.index.lock().segments[&number].0);
+        let recycling = &mut self.maker.recycling;
+        let result = recycling.erase_some(&segment, self.position.offset);
+        if result.inspect_err(|_| recycling.on_full_disk())?
+            && number == self.position.segment.number
+        {
+            self.position.segment = segment;
+        }
+        Ok(())
     }
 
     pub(super) fn is_unfinished(&self) -> bool {
@@ -310,12 +341,17 @@ impl FrameWriter {
 
     /// Completes the frame that is being written, if any.
     pub(super) fn finish(&mut self) -> Result<(), LogError> {
-        let Some(frame) = &self.unfinished else { return Ok(()) };
+        let Some(frame) = &mut self.unfinished else { return Ok(()) };
         let position = &mut self.position;
-        let write = || write_durably(&position.segment, position.offset, &frame.bytes);
-        match write() {
+        let mut write = || {
+            let Segment { file, path, .. } = &*position.segment;
+            let written = position.segment.append(position.offset, &mut frame.bytes);
+            written.map_err(DiskError::making("write", path))?;
+            file.sync_data().map_err(DiskError::making("sync", path))
+        };
+        match write().inspect_err(|_| self.maker.recycling.on_full_disk()) {
             // On a copy-on-write file system, even preallocated space can run out.
-            Err(LogError::NoSpace { .. }) if self.maker.spares.give_up() => write()?,
+            Err(DiskError::NoSpace { .. }) if self.maker.spares.give_up() => write()?,
             written => written?,
         }
         let (frame, mut index) = (self.unfinished.take().expect("above"), self.index.lock());
@@ -328,6 +364,8 @@ impl FrameWriter {
 
 /// Nonzero, so that padding does not need a mask.
 const PADDING: u8 = 0xA5;
+
+const SECTOR_BYTES: usize = 512;
 
 impl Position {
     /// The start of an empty segment that follows frame `seq`.
@@ -343,17 +381,19 @@ impl Position {
         Some(usize::try_from(block_end.saturating_sub(self.offset)).unwrap_or_default())
     }
 
-    /// Encodes the next frame, with at least `len_min` bytes.
-    pub(super) fn encode(&self, kind: u8, body: Body, len_min: usize) -> Unfinished {
-        let Self { segment, offset, seq, crc, unrepeated, .. } = self;
+    /// Builds the next frame, with at least `len_min` bytes. It must then be
+    /// [encoded](Self::try_encode).
+    pub(super) fn lay_out(&self, kind: u8, body: Body, len_min: usize) -> Unfinished {
+        let Self { offset, seq, unrepeated, .. } = self;
         let repeated = || unrepeated.iter().filter(|manifest| manifest.is_repeated_at(*offset));
         let directory_end = FRAME_ALIGN
             + Manifest::len_with(body.listings.len())
             + repeated().map(Manifest::encoded_len).sum::<usize>();
         let first = u32::try_from(offset + directory_end as u64).expect("segments are below 4 GiB");
-        let mut manifest =
-            Manifest { seq: seq + 1, offset: first, mask: 0, listings: body.listings };
-        let mut bytes = Vec::with_capacity(frame_len(directory_end + body.bytes.len()));
+        let manifest = Manifest { seq: seq + 1, offset: first, mask: 0, listings: body.listings };
+        // A write to a recycled segment fills its last sector.
+        let mut bytes =
+            Vec::with_capacity(frame_len(directory_end + body.bytes.len()) + SECTOR_BYTES);
         bytes.resize(FRAME_ALIGN, 0);
         manifest.encode(&mut bytes);
         repeated().for_each(|earlier| earlier.encode(&mut bytes));
@@ -361,13 +401,22 @@ impl Position {
         bytes.extend_from_slice(&body.bytes);
         bytes.resize(bytes.len().max(len_min), PADDING);
         let spec = FrameSpec { kind, flags: 0, seq: manifest.seq, user };
-        let encoded = encode_frame(&spec, *offset, *crc, segment.salt, &mut bytes);
+        Unfinished { bytes, spec, crc: 0, manifest, sections: body.sections }
+    }
+
+    /// Masks the next frame, and adds its checksums. Fails only in a recycled segment.
+    pub(super) fn try_encode(&self, frame: &mut Unfinished) -> bool {
+        let Self { offset, seq, crc, .. } = *self;
+        let tail = Tail { offset, seq, crc, remains_end: offset };
+        let Some(encoded) = self.segment.encode(&frame.spec, &tail, &mut frame.bytes) else {
+            return false;
+        };
         assert!(
-            bytes.len() as u64 <= self.segment_bytes - offset,
+            frame.bytes.len() as u64 <= self.segment_bytes - offset,
             "space for the frame was reserved"
         );
-        manifest.mask = encoded.mask;
-        Unfinished { bytes, crc: encoded.crc, manifest, sections: body.sections }
+        (frame.crc, frame.manifest.mask) = (encoded.crc, encoded.mask);
+        true
     }
 
     /// Advances past a durable frame, and passes each of its sections to `on_section`.
@@ -376,7 +425,7 @@ impl Position {
         frame: Unfinished,
         mut on_section: impl FnMut(GroupId, Section, PayloadLocation),
     ) {
-        let Unfinished { bytes, crc, manifest, sections } = frame;
+        let Unfinished { bytes, crc, manifest, sections, .. } = frame;
         for ((offset, listing), section) in manifest.sections().zip(sections) {
             let location =
                 PayloadLocation { segment: self.segment.number, offset, mask: manifest.mask };

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, ops::RangeInclusive, path::Path, sync::Arc};
 
-use kontiki_disk::{Disk, DiskLock, FRAME_ALIGN, SparePool};
+use kontiki_disk::{Disk, DiskLock, FRAME_ALIGN, RecyclingPool, SparePool};
 use kontiki_raft::{EntryId, HardState, Index, Recovered, SnapshotMeta, StoreId, WriteBatch};
 
 use super::{
@@ -24,6 +24,7 @@ use crate::{
     end::{EndMarker, LogEnd},
     log::lock,
     record::{Merged, Start},
+    recycling::{Recycling, RecyclingGate},
     reserve::SEGMENTS_PER_LIMIT,
     segment,
 };
@@ -129,13 +130,14 @@ impl SharedLog {
             registrations: &groups,
             recorded_end: LogEnd::read(&*disk, &dir, identity.store),
             corruption: Vec::new(),
+            unerased: BTreeMap::new(),
         };
         let end = match numbers[..] {
             [] if groups.is_empty() => End::Closed(1, 0),
             [] => return Err(LogError::damaged(&dir, 0, "all log segments are missing")),
             _ => recovery.run(&*disk, &dir, (identity.store, seed), &numbers)?,
         };
-        let mut corruption = recovery.corruption;
+        let Recovery { mut corruption, unerased, .. } = recovery;
         if options.on_damage == OnDamage::Refuse && !corruption.is_empty() {
             return Err(corruption.swap_remove(0));
         }
@@ -149,10 +151,12 @@ impl SharedLog {
         ignore_missing(disk.remove(&temporary)).map_err(LogError::io("remove", &temporary))?;
         let bytes = segment_bytes(options, bytes_max);
         let spares = SparePool::open(Arc::clone(&disk), &dir, bytes, options.spares)?;
+        let recycling = Recycling::new(RecyclingPool::open(spares.clone())?, unerased);
         let files = ReplicaFiles::new(Arc::clone(&disk), root);
         files.finish_restores(&groups);
         let (store, segment_bytes, size_limit) = (identity.store, bytes, bytes);
-        let mut maker = SegmentMaker { disk, dir, store, seed, spares, segment_bytes, size_limit };
+        let mut maker =
+            SegmentMaker { disk, dir, store, seed, spares, recycling, segment_bytes, size_limit };
         let position = match end {
             End::Open(position) => position,
             End::Closed(number, seq) => maker.create((number, seq), 0, true, &index)?,
@@ -204,7 +208,14 @@ impl SharedLog {
     /// Returns the handle that preallocates segments from another thread.
     #[must_use]
     pub fn spares(&self) -> SpareMaker {
-        SpareMaker { pool: self.frames.maker.spares.clone(), purged: None }
+        let SegmentMaker { spares, recycling, .. } = &self.frames.maker;
+        SpareMaker { pool: spares.clone(), purged: recycling.pool.clone() }
+    }
+
+    /// Returns the handle that lets this log overwrite purged segments.
+    #[must_use]
+    pub fn recycling_gate(&self) -> RecyclingGate {
+        self.frames.maker.recycling.gate.clone()
     }
 
     /// Returns the current disk usage.
@@ -382,6 +393,21 @@ impl SharedLog {
         self.end_marker.record(log_end(self.frames.maker.store, &self.frames.position))
     }
 
+    /// Takes one short step of erasing, like [`Log::erase_purged`](crate::Log::erase_purged).
+    ///
+    /// # Errors
+    ///
+    /// See [`SharedLog`]. A purged segment that cannot be deleted does not affect the log.
+    pub fn erase_purged(&mut self) -> Result<bool, LogError> {
+        let recycling = &self.frames.maker.recycling;
+        recycling.pool.erase()?;
+        let Some(number) = recycling.next_unerased() else { return Ok(false) };
+        self.guarded(|log| {
+            log.frames.finish()?;
+            log.frames.erase_some(number).map(|()| true)
+        })
+    }
+
     /// Like [`collect_garbage`](Self::collect_garbage), followed by
     /// [`request_all_purges`](Self::request_all_purges) once a full disk has no more garbage. It
     /// does not distinguish required purges from optional ones.
@@ -415,6 +441,7 @@ impl SharedLog {
         requests: &mut Vec<PurgeRequest>,
     ) -> Result<bool, LogError> {
         self.guarded(|log| {
+            log.frames.maker.recycling.pool.release_if_short();
             if is_disk_full {
                 log.frames.leave_oversized_segment()?;
             }

@@ -7,8 +7,8 @@
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 
 use kontiki_disk::{
-    Disk, FRAME_ALIGN, SEGMENT_HEADER_BYTES, Salvage, SalvagedFrame, Scan, SegmentHeader, Tail,
-    frame_len, unmask,
+    Disk, Erasure, FRAME_ALIGN, RecycledFile, SEGMENT_HEADER_BYTES, Salvage, SalvagedFrame, Scan,
+    SegmentHeader, Tail, frame_len, unmask,
 };
 use kontiki_raft::{StoreId, Term};
 
@@ -24,6 +24,7 @@ use crate::{
     LogError,
     end::LogEnd,
     recover::{wipe, write_durably},
+    recycling::Unerased,
     segment::{self, Segment},
 };
 
@@ -36,7 +37,7 @@ pub(super) enum End {
     Closed(u32, u64),
 }
 
-/// A segment file. Its header is `None` if it is corrupt.
+/// A segment file. Its header is `None` if that or the table of a recycled segment is corrupt.
 struct Opened {
     segment: Arc<Segment>,
     header: Option<SegmentHeader>,
@@ -50,6 +51,8 @@ pub(super) struct Recovery<'a> {
     pub(super) recorded_end: Option<LogEnd>,
     /// The corruption that was found.
     pub(super) corruption: Vec<LogError>,
+    /// The intact segments that have old contents.
+    pub(super) unerased: BTreeMap<u32, Unerased>,
 }
 
 impl Recovery<'_> {
@@ -89,6 +92,9 @@ impl Recovery<'_> {
         }
         self.index.update_all(GroupLog::finish_recovery);
         replayed.make_durable(&last.segment)?;
+        if let End::Open(_) = replayed.end {
+            self.unerased.entry(last.segment.number).and_modify(|open| open.sealed_at = None);
+        }
         Ok(replayed.end)
     }
 
@@ -103,22 +109,34 @@ impl Recovery<'_> {
         let file = disk.open(&path).map_err(LogError::io("open", &path))?;
         let bytes = file.len().map_err(LogError::io("stat", &path))?;
         let salt = segment::salt(seed, store, number);
-        let (header, prev_seq) = match SegmentHeader::read(&*file, &path, MAGIC) {
-            Ok(header) => {
-                segment::check_identity(&header, &path, number, store)?;
-                let prev_seq = header.prev_frame_seq;
-                (Some(header), Some(prev_seq))
-            }
-            Err(error) => {
+        let (mut header, table_crc, prev_seq) =
+            match SegmentHeader::read_recyclable(&*file, &path, MAGIC) {
+                Ok((header, table_crc)) => {
+                    segment::check_identity(&header, &path, number, store)?;
+                    let prev_seq = header.prev_frame_seq;
+                    (Some(header), table_crc, Some(prev_seq))
+                }
+                Err(error) => {
+                    self.record_corruption(error.into())?;
+                    let first = Salvage::read(&*file, &path, salt)?.frames.into_iter().next();
+                    let first = first.filter(|frame| frame.offset as u64 == SEGMENT_HEADER_BYTES);
+                    (None, None, first.map(|frame| frame.spec.seq.saturating_sub(1)))
+                }
+            };
+        let load = |(header, crc)| RecycledFile::load(Arc::clone(&file), &path, header, crc);
+        let segment = match header.as_ref().zip(table_crc).map(load) {
+            Some(Ok(view)) => Segment::recycled(number, path, view, salt),
+            // Without the view, old contents count as corruption. Old headers have another salt.
+            Some(Err(error)) => {
                 self.record_corruption(error.into())?;
-                let first = Salvage::read(&*file, &path, salt)?.frames.into_iter().next();
-                let first = first.filter(|frame| frame.offset as u64 == SEGMENT_HEADER_BYTES);
-                (None, first.map(|frame| frame.spec.seq.saturating_sub(1)))
+                header = None;
+                Segment::new(number, path, file, salt)
             }
+            None => Segment::new(number, path, file, salt),
         };
-        let segment = Arc::new(Segment::new(number, path, file, salt));
-        self.index.segments.insert(number, (Arc::clone(&segment), bytes));
-        Ok(Opened { segment, header, prev_seq })
+        let bytes = header.as_ref().map_or(bytes, |header| header.bytes);
+        self.index.segments.insert(number, (segment.raw(), bytes));
+        Ok(Opened { segment: Arc::new(segment), header, prev_seq })
     }
 
     /// Records corruption, and returns any other error.
@@ -188,6 +206,10 @@ impl Recovery<'_> {
         let required = end.max(self.recorded_end_in(segment).map(|recorded| recorded.seq));
         match scanned {
             Ok(tail) if required.is_none_or(|required| required <= tail.seq) => {
+                if segment.recycled.is_some() {
+                    let (erasure, sealed_at) = (Erasure::new(header.bytes), Some(tail.offset));
+                    self.unerased.insert(segment.number, Unerased { erasure, sealed_at });
+                }
                 let (seq, end, tail) = (position.seq, End::Open(position), Some(tail));
                 return Ok(Replayed { end, seq, is_sealed, last_frame, tail });
             }

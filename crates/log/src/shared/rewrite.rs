@@ -140,7 +140,8 @@ impl Rewrite {
     }
 
     fn write(&mut self, kind: u8, body: Body, len_min: usize) -> Result<(), LogError> {
-        let frame = self.position.encode(kind, body, len_min);
+        let mut frame = self.position.lay_out(kind, body, len_min);
+        assert!(self.position.try_encode(&mut frame), "a rewritten segment is not recycled");
         write_durably(&self.position.segment, self.position.offset, &frame.bytes)?;
         self.position.complete(frame, |group, section, location| {
             let runs = section.runs.into_iter().map(|run| run.in_section_at(location));
@@ -150,7 +151,7 @@ impl Rewrite {
     }
 
     /// Replaces the segment with the complete file, and updates the index to the new locations.
-    pub(super) fn install(self, maker: &SegmentMaker) -> Result<(), LogError> {
+    pub(super) fn install(self, maker: &mut SegmentMaker) -> Result<(), LogError> {
         let Self { index, sources, header, position, mut copies, .. } = self;
         let (segment, bytes) = (position.segment, position.offset);
         let (disk, dir, temporary) = (&maker.disk, &maker.dir, temporary_path(&maker.dir));
@@ -167,6 +168,7 @@ impl Rewrite {
             guard.update(group, |log| log.relocate(&sources, runs));
         }
         guard.rewritten_upto = guard.rewritten_upto.max(number);
+        maker.recycling.on_replacement(number);
         let replaced = guard.segments.insert(number, (segment, bytes));
         // Closing the old file frees its blocks, which must not delay the readers.
         drop(guard);

@@ -16,7 +16,7 @@ pub(super) fn measure(frames: &FrameWriter, index: &SharedIndex) -> LogSpace {
         disk: maker.disk.space(&maker.dir).ok(),
         file_bytes,
         unwritten_bytes: frames.free_bytes(),
-        spare_bytes,
+        spare_bytes: spare_bytes + maker.recycling.pool.bytes(),
         segment_bytes,
         rewrite_bytes: largest.unwrap_or(segment_bytes),
     })

@@ -31,6 +31,9 @@ use crate::{
 /// The time for idle groups to detect a failed link and elect another leader.
 const IDLE_TIME: Duration = Duration::from_secs(3);
 
+/// No host is idle for a minute while faults are injected.
+const ERASE_AFTER: Duration = Duration::from_millis(500);
+
 /// Runs a scenario. The same scenario always produces the same run.
 ///
 /// # Errors
@@ -186,6 +189,7 @@ fn configure(settings: Settings) -> impl Fn(HostBuilder) -> HostBuilder {
             .memory_budget(size(settings.memory_budget))
             .log_bytes_max(settings.log_bytes_max)
             .lease_reads(drift_ppm)
+            .erase_after(ERASE_AFTER)
             .tune(|config| {
                 config.log_cache_bytes_max = size(settings.cache_bytes);
                 config.purge_entries_min = settings.purge_entries;

@@ -120,6 +120,30 @@ pub(super) const MUTANTS: &[Mutant] = &[
         patches: &[("Recycling::keep", "self.gate.is_open()", "true")],
     },
     Mutant {
+        name: "recycling: ignore the veto of a host's replica",
+        krate: "log",
+        patches: &[("RecyclingGate::is_open", "Ordering::SeqCst) == 0", "Ordering::SeqCst) < 9")],
+    },
+    Mutant {
+        name: "recycling: reuse a shared segment after a failed sync",
+        krate: "log",
+        patches: &[("FrameWriter::finish", "self.maker.recycling.on_full_disk()", "()")],
+    },
+    Mutant {
+        name: "recycling: erase the frames that a host writes after its start",
+        krate: "log",
+        patches: &[(
+            "Recovery::run",
+            "open.sealed_at = None",
+            "open.sealed_at = open.sealed_at.or(None)",
+        )],
+    },
+    Mutant {
+        name: "recycling: erase the rewritten copy of a shared segment",
+        krate: "log",
+        patches: &[("Rewrite::install", "maker.recycling.on_replacement(number);", "")],
+    },
+    Mutant {
         name: "recycling: take old contents for unknown records after corruption",
         krate: "log",
         patches: &[("LossScan::segment", "view.as_ref()", "view.as_ref().filter(|_| false)")],

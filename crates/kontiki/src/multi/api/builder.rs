@@ -34,7 +34,10 @@ use crate::{
         metrics::log_sync_seconds,
         replica::{kind, quiescence::mix},
     },
-    node_logic::lifecycle::{lineage::cluster_hash, open::node_settings},
+    node_logic::{
+        ERASE_AFTER,
+        lifecycle::{lineage::cluster_hash, open::node_settings},
+    },
     runtime::{event_loop::Runnable, handle_parts::Phase, mailbox::Mailbox},
     standalone::start::setting,
     storage::permissions,
@@ -63,6 +66,7 @@ pub struct HostBuilder {
     pub(crate) memory_budget: usize,
     log_bytes_max: u64,
     pub(crate) log_options: LogOptions,
+    erase_after: Duration,
     pub(crate) apply_threads: Option<usize>,
     is_quiescence_enabled: bool,
     balances_leaders: bool,
@@ -119,6 +123,7 @@ impl Host {
             memory_budget: 256 << 20,
             log_bytes_max: 4 << 30,
             log_options: LogOptions::default(),
+            erase_after: ERASE_AFTER,
             apply_threads: None,
             is_quiescence_enabled: true,
             balances_leaders: true,
@@ -251,7 +256,8 @@ impl HostBuilder {
     /// The log can briefly reach one and a half times this size. Its segments are at most an eighth
     /// of it, whatever [`log_options`](Self::log_options) sets.
     ///
-    /// Two preallocated segments and the snapshots come on top. On a smaller disk, the limit is
+    /// Two preallocated segments, up to four [purged ones](LogOptions::segment_bytes) and the
+    /// snapshots come on top. On a smaller disk, the limit is
     /// three quarters of the space outside the reserve. The reserve is three segments plus an
     /// eighth of the disk, where that eighth is at most 128 MiB.
     ///
@@ -336,6 +342,13 @@ impl HostBuilder {
     /// Sets the options of the shared log. Segments are at least 64 KiB.
     pub fn log_options(mut self, options: LogOptions) -> Self {
         self.log_options = options;
+        self
+    }
+
+    /// Sets how long the log must be idle before it erases the old contents of recycled segments.
+    #[doc(hidden)] // public for the simulator
+    pub fn erase_after(mut self, delay: Duration) -> Self {
+        self.erase_after = delay;
         self
     }
 
@@ -430,8 +443,9 @@ impl HostBuilder {
         }));
         let lock = Arc::downgrade(log.directory_lock());
         let mailboxes = (requests.clone(), inbox.clone());
+        let (recycling_gate, syncs) = (log.recycling_gate(), log_sync_seconds(self.id));
         let (writer, preallocator) =
-            LogWriter::new(log, Arc::clone(&self.clock), mailboxes, log_sync_seconds(self.id));
+            LogWriter::new(log, Arc::clone(&self.clock), mailboxes, syncs, self.erase_after);
         let address = self.advertise.as_ref().or(self.peers.get(&self.id));
         let memory_bytes = Arc::default();
         let balances_leaders = self.balances_leaders && self.config.priority == 0;
@@ -451,6 +465,7 @@ impl HostBuilder {
             seed,
             inbox: inbox.clone(),
             log: requests,
+            recycling_gate,
             directory,
         };
         Ok(Assembled {

@@ -3,7 +3,7 @@
 use std::{any::TypeId, fmt, io, panic::AssertUnwindSafe, sync::Arc};
 
 use kontiki_log::{
-    SnapshotReader,
+    RecyclingVeto, SnapshotReader,
     shared::{GroupId, GroupReader, ReplicaFiles, ReplicaSpec},
 };
 use kontiki_raft::{Config, Index, Recovered, Reporting};
@@ -134,6 +134,7 @@ pub(crate) struct OpenParts {
     pub(crate) has_metrics: bool,
     pub(crate) requires_two_copies: bool,
     pub(crate) occupancy: Occupancy,
+    pub(crate) recycling_veto: Option<RecyclingVeto>,
 }
 
 /// A replica that is ready to run.
@@ -217,7 +218,7 @@ impl<S: StateMachine> Kind for Machines<S> {
         };
         let OpenedNode { node, applier } =
             stored.open(start, options, clock.now()).map_err(StartError::Restore)?;
-        let applier = Applier::new(applier);
+        let applier = Applier::new(applier).with_recycling_veto(parts.recycling_veto);
         let (queue_budget, driver_clock) = (parts.queue_budget, Arc::clone(&clock));
         let (mut driver, handle) =
             Driver::new(DriverParts { node, identity, clock: driver_clock, queue_budget, meters });

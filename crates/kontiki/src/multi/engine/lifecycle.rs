@@ -28,7 +28,7 @@ use crate::{
         api::machines::{OpenParts, Opened},
         log_writer::LogRequest,
         net::wire::GroupMessage,
-        replica::{group::Group, instance::Occupancy, lineage, placement},
+        replica::{group::Group, instance::Occupancy, kind::is_witness, lineage, placement},
     },
     node_logic::status::NodeIdentity,
     runtime::handle_parts::Phase,
@@ -313,6 +313,8 @@ impl Engine {
             has_metrics: setup.has_group_metrics,
             requires_two_copies: setup.requires_two_copies,
             occupancy: Occupancy { group, inbox: inbox.clone(), span: span.clone() },
+            // A witness never learns whether its group can still be rolled back.
+            recycling_veto: (!is_witness(&entry.spec.kind)).then(|| setup.recycling_gate.veto()),
         };
         if let Some(kind) = kind.clone().filter(|_| entry.recovery.is_some()) {
             return self.inspect(kind, parts);

@@ -28,8 +28,9 @@ use std::{
     task::Waker,
 };
 
-use kontiki_log::shared::{
-    GroupId, HostId, HostIdentity, RegistryRecord, ReplicaFiles, SharedOpened,
+use kontiki_log::{
+    RecyclingGate,
+    shared::{GroupId, HostId, HostIdentity, RegistryRecord, ReplicaFiles, SharedOpened},
 };
 use kontiki_raft::{Bytes, Config, Timestamp};
 use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
@@ -218,6 +219,7 @@ pub(super) struct Setup {
     pub(super) seed: u64,
     pub(super) inbox: Mailbox<Input>,
     pub(super) log: Mailbox<LogRequest>,
+    pub(super) recycling_gate: RecyclingGate,
     pub(super) directory: Arc<Directory>,
 }
 

@@ -11,7 +11,7 @@ mod recovery;
 #[cfg(test)]
 mod tests;
 
-use std::{collections::BTreeMap, sync::Arc, task::Waker};
+use std::{collections::BTreeMap, sync::Arc, task::Waker, time::Duration};
 
 use kontiki_log::{
     LogError, SpareMaker,
@@ -33,7 +33,7 @@ use crate::{
         lifecycle::space::{CATCH_UP_AFTER, REMINDER_INTERVAL, reserved_write_bytes},
         log::{
             queue::Waiting,
-            worker::{IDLE_AFTER, WRITE_BYTES_MAX, warn_end_not_recorded},
+            worker::{IDLE_AFTER, WRITE_BYTES_MAX, warn_end_not_recorded, warn_not_erased},
         },
         upkeep_step,
     },
@@ -126,6 +126,9 @@ pub(super) struct LogWriter {
     /// Whether garbage collection should use the thresholds for a full disk once.
     must_free_space: bool,
     idle_at: Option<Timestamp>,
+    /// When to erase the old contents of recycled segments, and the delay after a write.
+    erase_at: Option<Timestamp>,
+    erase_after: Duration,
     /// The size of the log, and the number of its last segment, at the previous report.
     segment_bytes: u64,
     current_segment: u32,
@@ -138,6 +141,7 @@ impl LogWriter {
         clock: Arc<dyn Clock>,
         (requests, inbox): (Mailbox<LogRequest>, Mailbox<Input>),
         syncs: Histogram,
+        erase_after: Duration,
     ) -> (Self, Preallocator) {
         let preallocator = Preallocator {
             spares: log.spares(),
@@ -145,6 +149,8 @@ impl LogWriter {
             writer: requests.clone(),
         };
         let writer = Self {
+            erase_at: Some(clock.now() + erase_after),
+            erase_after,
             log,
             clock,
             requests,
@@ -256,7 +262,19 @@ impl LogWriter {
         {
             warn_end_not_recorded(&error);
         }
-        Ok(has_more)
+        while self.is_stopping && self.erase_purged(now) {}
+        let is_erasing = self.erase_at.is_some_and(|at| at <= now) && self.erase_purged(now);
+        Ok(has_more || is_erasing)
+    }
+
+    /// Takes one step of erasing, and returns whether more remains.
+    fn erase_purged(&mut self, now: Timestamp) -> bool {
+        let erased = self.log.erase_purged().inspect_err(|error| warn_not_erased(error));
+        self.erase_at = match erased {
+            Ok(has_more) => has_more.then_some(now),
+            Err(_) => Some(now + self.erase_after),
+        };
+        matches!(erased, Ok(true))
     }
 
     /// Measures the remaining space, and notes whether the entries reach the reserve.
@@ -314,7 +332,8 @@ impl LogWriter {
     }
 
     fn note_write(&mut self) {
-        self.idle_at = Some(self.clock.now() + IDLE_AFTER);
+        let now = self.clock.now();
+        (self.idle_at, self.erase_at) = (Some(now + IDLE_AFTER), Some(now + self.erase_after));
     }
 
     /// Runs `work`, and schedules a retry if the disk is full.
@@ -563,7 +582,8 @@ impl Runnable for LogWriter {
             Ok(false) => {
                 // Snapshots and other programs fill the disk even while the log is idle.
                 let measure_at = Some(self.clock.now() + REMINDER_INTERVAL);
-                let deadlines = [self.retry_at, self.idle_at, self.remind_at, measure_at];
+                let deadlines =
+                    [self.retry_at, self.idle_at, self.erase_at, self.remind_at, measure_at];
                 Next::Wait(deadlines.into_iter().flatten().min())
             }
             Err(error) => {

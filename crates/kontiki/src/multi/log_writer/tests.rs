@@ -2,7 +2,7 @@
 
 use std::{path::Path, time::Duration};
 
-use kontiki_disk::{Call, MemoryDisk};
+use kontiki_disk::{Call, Disk, MemoryDisk, sim::SimDisk};
 use kontiki_log::{
     LogOptions,
     shared::{HostId, HostIdentity},
@@ -10,11 +10,11 @@ use kontiki_log::{
 use kontiki_raft::{Entry, EntryId, HardState, Membership, NodeId, Payload, StoreId, Term};
 
 use super::*;
-use crate::clock::MonotonicClock;
+use crate::{clock::MonotonicClock, node_logic::ERASE_AFTER};
 
 const GROUP: GroupId = GroupId(1);
 
-fn open(disk: &MemoryDisk) -> SharedLog {
+fn open(disk: &(impl Disk + Clone + 'static)) -> SharedLog {
     let identity = HostIdentity { cluster: 7, host: HostId(1), store: StoreId(9) };
     let options = LogOptions { segment_bytes: 64 << 10, ..LogOptions::default() };
     let opened =
@@ -38,12 +38,15 @@ fn append_and_purge(log: &mut SharedLog, index: u64) {
     while log.collect_garbage(false, &mut Vec::new()).unwrap() {}
 }
 
+fn writer_of(log: SharedLog) -> (LogWriter, Preallocator) {
+    let mailboxes = (Mailbox::default(), Mailbox::default());
+    LogWriter::new(log, Arc::new(MonotonicClock::new()), mailboxes, Histogram::noop(), ERASE_AFTER)
+}
+
 #[test]
 fn an_idle_writer_records_the_end_once() {
     let disk = MemoryDisk::volatile();
-    let mailboxes = (Mailbox::default(), Mailbox::default());
-    let clock = Arc::new(MonotonicClock::new());
-    let (mut writer, _) = LogWriter::new(open(&disk), clock, mailboxes, Histogram::noop());
+    let (mut writer, _) = writer_of(open(&disk));
     let marker = || disk.content(Path::new("/d/shared-wal/spare-end")).unwrap();
     while writer.step(Timestamp(0)).unwrap() {}
     append_and_purge(&mut writer.log, 1);
@@ -63,13 +66,37 @@ fn an_idle_writer_records_the_end_once() {
     writer.step(idle_at + Duration::from_secs(60)).unwrap();
 }
 
+#[test]
+fn old_contents_are_erased_after_an_idle_minute_and_at_shutdown() {
+    for is_shutdown in [false, true] {
+        let disk = SimDisk::new();
+        let (mut writer, preallocator) = writer_of(open(&disk));
+        writer.log.recycling_gate().open();
+        let has_old_contents =
+            || disk.files().iter().any(|path| disk.content(path) != disk.written_content(path));
+        for index in 1..=20 {
+            append_and_purge(&mut writer.log, index);
+            while preallocator.spares.fill().unwrap() {}
+        }
+        writer.note_write();
+        let erase_at = writer.erase_at.unwrap();
+        let just_before = Timestamp(erase_at.get() - 1);
+        while writer.step(just_before).unwrap() {}
+        assert!(has_old_contents());
+        if is_shutdown {
+            writer.add(LogRequest::Stop);
+            writer.step(just_before).unwrap();
+        } else {
+            while writer.step(erase_at).unwrap() {}
+        }
+        assert!(!has_old_contents() && writer.erase_at.is_none());
+    }
+}
+
 /// A new segment can replace a purged one between two reports, so that the log keeps its size.
 #[test]
 fn each_used_spare_is_replaced() {
-    let log = open(&MemoryDisk::volatile());
-    let mailboxes = (Mailbox::default(), Mailbox::default());
-    let clock = Arc::new(MonotonicClock::new());
-    let (mut writer, preallocator) = LogWriter::new(log, clock, mailboxes, Histogram::noop());
+    let (mut writer, preallocator) = writer_of(open(&MemoryDisk::volatile()));
     for index in 1..=40 {
         append_and_purge(&mut writer.log, index);
         writer.flush_reports();

@@ -12,7 +12,7 @@ pub(super) mod stall;
 
 use std::{collections::VecDeque, fmt, io, ops::RangeInclusive, sync::Arc, time::Duration};
 
-use kontiki_log::{RecyclingGate, SnapshotSource, Snapshots};
+use kontiki_log::{RecyclingVeto, SnapshotSource, Snapshots};
 use kontiki_raft::{
     Apply, Bytes, Entry, EntryId, Index, Membership, Payload, Rejection, SnapshotMeta, Term,
 };
@@ -185,8 +185,8 @@ pub struct Applier<S: StateMachine> {
     needs_maintenance: bool,
     has_failed: bool,
     cancellation: Cancellation,
-    /// The log's gate, until the state machine lets it open.
-    recycling_gate: Option<RecyclingGate>,
+    /// Keeps the log from recycling its segments until the state machine allows that.
+    recycling_veto: Option<RecyclingVeto>,
 }
 
 /// Work that is waiting for disk space.
@@ -246,15 +246,22 @@ impl<S: StateMachine> Applier<S> {
             needs_maintenance: false,
             has_failed: false,
             cancellation: Cancellation::default(),
-            recycling_gate: None,
+            recycling_veto: None,
         }
     }
 
-    /// Opens the log's `gate` as soon as the state machine [allows](StateMachine::allows_log_recycling)
-    /// that.
-    pub(crate) fn with_recycling_gate(mut self, gate: Option<RecyclingGate>) -> Self {
-        self.recycling_gate = gate;
+    /// Lifts `veto` as soon as the state machine [allows](StateMachine::allows_log_recycling) that.
+    pub(crate) fn with_recycling_veto(mut self, veto: Option<RecyclingVeto>) -> Self {
+        self.recycling_veto = veto;
+        self.maybe_lift_veto();
         self
+    }
+
+    fn maybe_lift_veto(&mut self) {
+        let machine = &self.parts.machine;
+        if let Some(veto) = self.recycling_veto.take_if(|_| machine.allows_log_recycling()) {
+            veto.lift();
+        }
     }
 
     /// Returns the state machine. Buffered entries are not visible until [`flush`](Self::flush).
@@ -329,10 +336,6 @@ impl<S: StateMachine> Applier<S> {
         if self.has_failed {
             return;
         }
-        let machine = &self.parts.machine;
-        if let Some(gate) = self.recycling_gate.take_if(|_| machine.allows_log_recycling()) {
-            gate.open();
-        }
         if self.entries.is_empty() {
             let before = self.reported_durable;
             let durable = self.report_durable();
@@ -360,9 +363,12 @@ impl<S: StateMachine> Applier<S> {
     }
 
     fn note_end(&mut self, done: Result<(), Fault>, events: &mut Events<S>) {
-        if let Err(fault) = done {
-            self.has_failed = true;
-            events.push(ApplyEvent::Failed(fault));
+        match done {
+            Ok(()) => self.maybe_lift_veto(),
+            Err(fault) => {
+                self.has_failed = true;
+                events.push(ApplyEvent::Failed(fault));
+            }
         }
     }
 

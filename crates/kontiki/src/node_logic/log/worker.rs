@@ -254,11 +254,7 @@ impl<L: LogWriter> LogWorker<L> {
         if self.unsynced.is_some() {
             return None;
         }
-        let erased = self.log.erase_purged().inspect_err(|error| {
-            let error = crate::with_causes(&**error);
-            tracing::warn!(error, "cannot erase purged entries from the log's files");
-        });
-        erased.ok()
+        self.log.erase_purged().inspect_err(|error| warn_not_erased(&**error)).ok()
     }
 
     /// Records the end of the log, and erases its purged data. Call this at shutdown.
@@ -483,6 +479,12 @@ pub fn upkeep_step(upkeep: &mut dyn Upkeep) -> UpkeepNext {
 pub(crate) fn warn_end_not_recorded(error: &(dyn Error + 'static)) {
     let error = crate::with_causes(error);
     tracing::warn!(error, "cannot record the end of the log");
+}
+
+/// Logs a failure to erase purged data. The log tries again after the next idle period.
+pub(crate) fn warn_not_erased(error: &(dyn Error + 'static)) {
+    let error = crate::with_causes(error);
+    tracing::warn!(error, "cannot erase purged entries from the log's files");
 }
 
 /// Whether the error was caused by a full disk, so that a retry may succeed.

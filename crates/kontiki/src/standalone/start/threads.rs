@@ -81,7 +81,7 @@ impl<'a, R: Send + 'static> Spawner<'a, R> {
             Some(_) => log_written_bytes(self.identity.id, self.group),
             None => Gauge::noop(),
         };
-        let recycling_gate = writer.recycling_gate();
+        let recycling_veto = writer.recycling_gate().map(|gate| gate.veto());
         let timed = TimedLog { log: writer, syncs, written_bytes };
         let (log_thread, runner) = std_mpsc::channel();
         let directory = self.workers.directory().clone();
@@ -96,7 +96,7 @@ impl<'a, R: Send + 'static> Spawner<'a, R> {
         let writer = parts.snapshots.clone().map(|files| self.spawn_writer(files)).transpose()?;
         let (apply, thread) = apply_thread(ApplyWorker {
             identity: self.identity,
-            applier: Applier::new(parts).with_recycling_gate(recycling_gate),
+            applier: Applier::new(parts).with_recycling_veto(recycling_veto),
             events: self.events.clone(),
             space: of_machine,
             writer,

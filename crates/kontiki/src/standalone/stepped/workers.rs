@@ -46,7 +46,7 @@ impl<S: StateMachine, L: LogWriter> SteppedWorkers<S, L> {
         (upkeep, upkeep_bytes): (Box<dyn Upkeep>, usize),
         applier: Applier<S>,
     ) -> Self {
-        let applier = applier.with_recycling_gate(log.recycling_gate());
+        let applier = applier.with_recycling_veto(log.recycling_gate().map(|gate| gate.veto()));
         let (sender, events) = unbounded_channel();
         let space = Arc::new(Space::new(sender.clone()));
         let (log_jobs, jobs) = mpsc::channel();

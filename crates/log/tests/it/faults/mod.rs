@@ -9,6 +9,7 @@ mod growth;
 mod model;
 mod quarantine;
 mod recycling;
+mod shared_recycling;
 mod snapshots;
 mod torture;
 mod writes;

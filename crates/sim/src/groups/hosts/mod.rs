@@ -228,10 +228,14 @@ impl Hosts {
     pub fn try_start(&mut self, host: u64) -> Result<(), StartError> {
         let (seed, count) = (self.draws.bits(), self.machines.len() as u64);
         let (started, meter) = (self.environment.now().0, self.environment.meter.clone());
+        let disk = self.machine(host).disk.clone();
+        if disk.files().iter().any(|path| disk.content(path) != disk.written_content(path)) {
+            lock(&self.checker).count("starts with a recycled segment");
+        }
         let machine = self.machine(host);
         machine.starts += 1;
         let (process, threads) = ((host, machine.starts), machine.apply_threads);
-        let disk = Arc::new(MeteredDisk(machine.disk.clone(), meter.clone()));
+        let disk = Arc::new(MeteredDisk(disk, meter.clone()));
         let rate = 1_000_000_u64.saturating_add_signed(machine.clock_drift_ppm.into()).max(1);
         let drift = Drift { started, offset: 0, rate, jumped: 0 };
         let time = ProcessTime { drift, paused_until: machine.paused_until };
