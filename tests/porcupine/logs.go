@@ -13,6 +13,9 @@ import (
 const (
 	snapshotReceived  = "snapshot received"
 	snapshotInstalled = "snapshot installed"
+	// From preload/syncs.c.
+	segmentReused = "segment reused"
+	fileShortened = "removed file shortened"
 )
 
 var (

@@ -53,6 +53,8 @@ func (r round) run(out, preload string, seed uint64) (outcome, error) {
 	result.rounds, result.operations = 1, c.history.Counts()
 	for _, m := range c.all {
 		result.snapshots += logMarks{m: 0}.count(snapshotInstalled)
+		result.reusedSegments += logMarks{m: 0}.count(segmentReused)
+		result.freeingSteps += logMarks{m: 0}.count(fileShortened)
 		result.repetitions += logMarks{m: 0}.count(transactionRepeated)
 	}
 	if result.problem == nil && r.control == nil {

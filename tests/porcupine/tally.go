@@ -21,6 +21,8 @@ type tally struct {
 	leaseReads int
 	// Further runs of the closures of transactions.
 	repetitions int
+	// Purged segments that were overwritten, and truncations of removed files.
+	reusedSegments, freeingSteps int
 }
 
 func (t *tally) add(other tally) {
@@ -33,14 +35,16 @@ func (t *tally) add(other tally) {
 	t.inInstallation += other.inInstallation
 	t.leaseReads += other.leaseReads
 	t.repetitions += other.repetitions
+	t.reusedSegments += other.reusedSegments
+	t.freeingSteps += other.freeingSteps
 	t.inImport += other.inImport
 	t.inMigration += other.inMigration
 	t.atCheckpoint += other.atCheckpoint
 }
 
 func (t tally) String() string {
-	text := fmt.Sprintf("%d checked operations, %d unknown and %d rejected writes, %d faults, %d power losses (%d of all members), %d installed snapshots",
-		t.operations.Answered(), t.operations.UnknownWrites, t.operations.RejectedWrites, t.faults, t.powerLosses, t.ofAllMembers, t.snapshots)
+	text := fmt.Sprintf("%d checked operations, %d unknown and %d rejected writes, %d faults, %d power losses (%d of all members), %d installed snapshots, %d reused segments, %d steps of freeing",
+		t.operations.Answered(), t.operations.UnknownWrites, t.operations.RejectedWrites, t.faults, t.powerLosses, t.ofAllMembers, t.snapshots, t.reusedSegments, t.freeingSteps)
 	if counts := t.operations; counts.Transactions > 0 {
 		text += fmt.Sprintf(", %d transactions (%d swaps, %d paid and %d declined transfers, %d repetitions)",
 			counts.Transactions, counts.SwapsInTransactions, counts.Transfers, counts.DeclinedTransfers, t.repetitions)
@@ -67,6 +71,8 @@ func (t tally) checkRound() error {
 		atLeast(len(commonFaults), t.faults, "faults"),
 		atLeast(2, t.ofAllMembers, "power losses of all members"),
 		atLeast(1, t.snapshots, "installed snapshots"),
+		atLeast(1, t.reusedSegments, "reused segments"),
+		atLeast(1, t.freeingSteps, "steps that free a removed file"),
 	)
 }
 

@@ -9,7 +9,8 @@ import (
 )
 
 const (
-	diskBytes = 1 << 30 // the image is sparse
+	// The image is sparse. With less than 4 GiB free, a node would free removed files at once.
+	diskBytes = 8 << 30
 
 	ext4Shutdown    = 0x8004587d // EXT4_IOC_SHUTDOWN
 	withoutLogFlush = 2          // EXT4_GOING_FLAGS_NOLOGFLUSH

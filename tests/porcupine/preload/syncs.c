@@ -3,15 +3,19 @@
  *
  *   all        No sync does anything.
  *   snapshots  The syncs of new snapshot files do nothing.
- *   early      On a slow disk, the syncs of the log return before their data is durable. */
+ *   early      On a slow disk, the syncs of the log return before their data is durable.
+ *
+ * It also logs each reuse of a segment, and each step that frees a removed file. */
 
 #define _GNU_SOURCE
+#include <fcntl.h>
 #include <limits.h>
 #include <stdatomic.h>
 #include <stdbool.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/stat.h>
 #include <sys/syscall.h>
 #include <time.h>
 #include <unistd.h>
@@ -55,3 +59,18 @@ static int sync_with(long call, int descriptor) {
 int fsync(int descriptor) { return sync_with(SYS_fsync, descriptor); }
 
 int fdatasync(int descriptor) { return sync_with(SYS_fdatasync, descriptor); }
+
+int rename(const char *from, const char *to) {
+    if (strstr(from, "/recycled-") != NULL) {
+        fputs("segment reused\n", stderr);
+    }
+    return renameat(AT_FDCWD, from, AT_FDCWD, to);
+}
+
+int ftruncate64(int descriptor, off64_t length) {
+    struct stat file;
+    if (fstat(descriptor, &file) == 0 && file.st_nlink == 0) {
+        fputs("removed file shortened\n", stderr);
+    }
+    return (int)syscall(SYS_ftruncate, descriptor, length);
+}
