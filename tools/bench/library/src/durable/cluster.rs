@@ -39,6 +39,7 @@ pub struct Run<'a> {
     pub program: &'a Path,
     pub library: Library,
     pub workload: Workload,
+    pub warm_up_mib: u16,
     pub machines: &'a Machines,
 }
 
@@ -71,7 +72,8 @@ impl Run<'_> {
         }
         for (id, node) in (1..).zip(&mut nodes) {
             let addresses = addresses.clone();
-            node.send(&Setup { id, addresses, library: self.library, bytes: self.workload.bytes })?;
+            let Self { library, workload: Workload { bytes, .. }, warm_up_mib, .. } = *self;
+            node.send(&Setup { id, addresses, library, bytes, warm_up_mib })?;
         }
         receive_all::<()>(&mut nodes)?;
 

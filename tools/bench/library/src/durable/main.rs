@@ -13,6 +13,7 @@ mod state;
 #[path = "../../../server/src/cluster/sync_delay.rs"]
 mod sync_delay;
 mod table;
+mod with_host;
 mod with_kontiki;
 
 use std::{
@@ -31,7 +32,7 @@ use crate::{
     cluster::{Machines, Run},
     load::{Load, Workload},
     slow_disks::SlowDisks,
-    table::Series,
+    table::{BARE, DEPLOYABLE, Series},
 };
 
 type Outcome<T = ()> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
@@ -50,6 +51,9 @@ struct Args {
     /// Measured milliseconds per run, after a warm-up of half of that
     #[arg(long, default_value = "2000", value_parser = clap::value_parser!(u64).range(100..=3_600_000))]
     millis: u64,
+    /// MiB that Kontiki writes before each run, so that its log reuses segments as raft-engine does
+    #[arg(long, default_value = "256")]
+    warm_up_mib: u16,
     /// Runs per library; each column has their median
     #[arg(long, default_value = "3")]
     rounds: NonZeroUsize,
@@ -97,6 +101,10 @@ enum Library {
     KontikiSecret,
     /// Kontiki with a shared secret, on an HTTP port
     KontikiSharedPort,
+    /// Kontiki's hosts, with twelve groups
+    KontikiHost,
+    /// The same with a held version, which keeps the log from recycling its segments
+    KontikiHostHeld,
     /// openraft on Databend's log
     OpenraftRaftLog,
     /// raft-rs on TiKV's log
@@ -180,7 +188,10 @@ fn measure(args: &Args, machines: &Machines, workload: Workload) -> Outcome<Vec<
     }
     for _ in 0..args.rounds.get() {
         for (program, series) in &mut contenders {
-            let run = Run { program, library: series.library, workload, machines };
+            let library = series.library;
+            let is_peer = DEPLOYABLE.contains(&library) || BARE.contains(&library);
+            let warm_up_mib = if is_peer { 0 } else { args.warm_up_mib };
+            let run = Run { program, library, workload, warm_up_mib, machines };
             series.rounds.push(run.measure().map_err(|error| format!("{}: {error}", series.name))?);
         }
     }

@@ -16,7 +16,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 use tokio::{
     runtime::Builder,
-    task::spawn_blocking,
+    task::{JoinSet, spawn_blocking},
     time::{sleep, timeout},
 };
 
@@ -24,12 +24,14 @@ use crate::{
     Library, Outcome, load,
     peers::{disk, with_openraft, with_raft_rs},
     process::{receive, send},
-    state::{self, Put},
-    with_kontiki,
+    state::{self, GROUPS, Put},
+    with_host, with_kontiki,
 };
 
 /// Ends a run that is stuck. The drivers of openraft and raft-rs do not retry after an election.
 pub const TIMEOUT: Duration = Duration::from_secs(30);
+
+const WARM_UP_COMMAND_BYTES: usize = 64 << 10;
 
 #[derive(Serialize, Deserialize)]
 pub struct Setup {
@@ -39,6 +41,8 @@ pub struct Setup {
     pub library: Library,
     /// The size of a command.
     pub bytes: usize,
+    /// What the cluster writes before the workload.
+    pub warm_up_mib: u16,
 }
 
 pub trait Node: Clone + Send + Sync + 'static {
@@ -56,6 +60,9 @@ pub fn run(dir: &Path) -> Outcome {
         match setup.library {
             Library::Kontiki | Library::KontikiSecret | Library::KontikiSharedPort => {
                 serve(with_kontiki::start(&setup, dir, listener).await?, &setup).await
+            }
+            Library::KontikiHost | Library::KontikiHostHeld => {
+                serve(with_host::start(&setup, dir, listener).await?, &setup).await
             }
             Library::Openraft => {
                 let log = with_openraft::DurableLog::create(dir)?;
@@ -79,6 +86,7 @@ pub fn run(dir: &Path) -> Outcome {
 
 async fn serve(node: impl Node, setup: &Setup) -> Outcome {
     until("a leader", || node.leader().is_some()).await?;
+    let warm_up_commands = warm_up(&node, setup).await?;
     timeout(TIMEOUT, node.execute(Put::new(0, setup.bytes))).await??;
     send(io::stdout(), &())?;
     let workload = spawn_blocking(|| receive(io::stdin())).await??;
@@ -86,14 +94,33 @@ async fn serve(node: impl Node, setup: &Setup) -> Outcome {
     // The parent reads the reports in turn, and another node may still need this one for a quorum.
     spawn_blocking(move || send(io::stdout(), &report)).await??;
     let commands: u64 = spawn_blocking(|| receive(io::stdin())).await??;
-    let expected = commands + 3; // with the first command of each node
+    let expected = commands + 3 * (warm_up_commands + 1); // with the first commands of each node
     until("every command applied once", || state::applied() == expected).await?;
     send(io::stdout(), &())?;
     // The other nodes may still need this one. The parent then kills it.
     spawn_blocking(|| receive(io::stdin())).await?
 }
 
-async fn until(what: &str, holds: impl Fn() -> bool) -> Outcome {
+/// Writes this node's third of the warm-up, and returns the number of its commands. Their values do
+/// not stay in the state.
+async fn warm_up(node: &impl Node, setup: &Setup) -> Outcome<u64> {
+    let per_key =
+        (usize::from(setup.warm_up_mib) << 20).div_ceil(3 * GROUPS * WARM_UP_COMMAND_BYTES);
+    let mut callers = JoinSet::new();
+    for key in 0..GROUPS as u64 {
+        let (node, bytes) = (node.clone(), setup.bytes);
+        callers.spawn(async move {
+            for _ in 0..per_key {
+                node.execute(Put::new(key, WARM_UP_COMMAND_BYTES)).await?;
+            }
+            node.execute(Put::new(key, bytes)).await
+        });
+    }
+    timeout(TIMEOUT, callers.join_all()).await?.into_iter().collect::<Outcome>()?;
+    Ok((GROUPS * (per_key + 1)) as u64)
+}
+
+pub async fn until(what: &str, holds: impl Fn() -> bool) -> Outcome {
     let wait = async {
         while !holds() {
             sleep(Duration::from_millis(5)).await;

@@ -40,7 +40,7 @@ impl Drop for Process {
 }
 
 pub fn send(mut to: impl Write, message: &impl Serialize) -> Outcome {
-    to.write_all(&rmp_serde::to_vec(message)?)?;
+    to.write_all(&rmp_serde::to_vec_named(message)?)?; // a baseline skips the fields that it lacks
     Ok(to.flush()?)
 }
 

@@ -8,8 +8,8 @@ pub const HEADER: &str = "\
 | --- | --- | --- | --- | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: |";
 
 /// The peers on logs that their users deploy.
-const DEPLOYABLE: [Library; 2] = [Library::OpenraftRaftLog, Library::RaftRsEngine];
-const BARE: [Library; 2] = [Library::Openraft, Library::RaftRs];
+pub const DEPLOYABLE: [Library; 2] = [Library::OpenraftRaftLog, Library::RaftRsEngine];
+pub const BARE: [Library; 2] = [Library::Openraft, Library::RaftRs];
 
 /// The runs of one library under one workload.
 pub struct Series {
