@@ -72,7 +72,12 @@ impl Recovery<'_> {
             if opened.prev_seq.is_some_and(is_rewritten) {
                 self.replay_rewritten(opened)?;
             } else {
-                self.replay(opened, next.prev_seq.filter(|_| is_adjacent))?;
+                let closed = self.replay(opened, next.prev_seq.filter(|_| is_adjacent))?;
+                // After a failed sync, the disk can have old contents where the page cache has the
+                // seal. The erasure would skip them, and then reveal them.
+                if closed.is_sealed && self.unerased.contains_key(&opened.segment.number) {
+                    closed.make_durable(&opened.segment)?;
+                }
             }
             if !is_adjacent {
                 self.lose_all(&opened.segment.path, "the next segment is missing");

@@ -286,6 +286,35 @@ fn a_file_that_has_had_a_failed_sync_is_not_reused() {
 }
 
 #[test]
+fn an_erasure_reveals_no_old_contents_under_a_seal_whose_sync_has_failed() {
+    let mut failed_seals = 0;
+    // The seals start at every position in their sectors.
+    for bytes in (5_000..5_000 + SECTOR).step_by(FRAME_ALIGN) {
+        let base = SimDisk::new();
+        let mut host = Host::recycling(&base, SEGMENT_BYTES);
+        while base.content(&host.current()).len() < host.tail() + 20_000 || !host.is_recycled() {
+            host.churn(9_000).unwrap();
+        }
+        host.write(BUSY, vec![OLD; bytes], false).unwrap();
+        let (sealed, acknowledged) = (host.current(), host.last(BUSY));
+        // The number of an operation decides which sectors its failure loses.
+        for (skipped, op) in (0..8).flat_map(|skipped| (1..=16).map(move |op| (skipped, op))) {
+            let mut host = host.restarted();
+            let disk = host.disk.clone();
+            (0..skipped).for_each(|_| disk.sync_dir(Path::new("/h")).unwrap());
+            disk.fail_at(disk.ops() + op, Fault::Io);
+            let result = host.write(BUSY, vec![OLD; SEGMENT_BYTES], false);
+            if matches!(result, Err(LogError::Io { op: "sync", path, .. }) if path == sealed) {
+                failed_seals += usize::from(host.current() != sealed);
+                disk.kill();
+                assert_keeps(&disk, acknowledged, &format!("{bytes} bytes, op {skipped}+{op}"));
+            }
+        }
+    }
+    assert_eq!(failed_seals, 8 * 8);
+}
+
+#[test]
 fn nothing_is_recycled_until_the_last_veto_has_ended() {
     let mut host = Host::new(&SimDisk::new(), SEGMENT_BYTES);
     let recycles = |host: &mut Host| {
