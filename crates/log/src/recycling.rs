@@ -35,6 +35,11 @@ impl RecyclingGate {
         self.0.was_opened.store(true, Ordering::SeqCst);
     }
 
+    /// Closes the gate for good, with a veto that never ends.
+    pub fn close(&self) {
+        self.0.vetoes.fetch_add(1, Ordering::SeqCst);
+    }
+
     /// Closes the gate until the result is dropped.
     #[must_use]
     pub fn veto(&self) -> RecyclingVeto {

@@ -380,7 +380,7 @@ impl Engine {
             Command::AddPeer(..) => {}
             Command::Shutdown => {
                 self.is_draining = true;
-                self.advance_all();
+                self.stop_all();
             }
             Command::Status(reply) => drop(reply.send(self.status(now))),
             Command::Subscribe(reply) => self.subscribe(reply),
@@ -441,10 +441,12 @@ impl Engine {
         }
         self.phase.0.send_replace(Phase::Stopping(fault.clone()));
         self.fault = Some(fault);
-        self.advance_all();
+        self.stop_all();
     }
 
-    fn advance_all(&mut self) {
+    fn stop_all(&mut self) {
+        // A replica's veto ends when it stops, while the other groups may still write.
+        self.setup.recycling_gate.close();
         for group in self.groups.iter().map(|(id, _)| id).collect::<Vec<_>>() {
             self.advance(group);
         }

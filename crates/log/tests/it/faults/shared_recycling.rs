@@ -331,6 +331,14 @@ fn nothing_is_recycled_until_the_last_veto_has_ended() {
     assert!(!recycles(&mut host));
     drop(second);
     assert!(recycles(&mut host));
+
+    // A stopping host drops the vetoes of its replicas.
+    host.erase().unwrap();
+    let veto = gate.veto();
+    gate.close();
+    drop(veto);
+    gate.open();
+    assert!(!recycles(&mut host));
 }
 
 #[test]
