@@ -98,9 +98,13 @@ func seeds(c *cluster) (addresses []string) {
 	return addresses
 }
 
+// exchange removes `old` while the joiner is a learner, which then takes the vacant vote.
 func (s seeded) exchange(c *cluster, old, joiner *member) {
 	c.admit(joiner)
-	c.awaitHealthy()
+	c.retry("read from "+joiner.name(), func(ctx context.Context) error {
+		_, err := c.system.read(ctx, joiner, 0, false)
+		return err
+	})
 	removed := c.status(old, 1).id
 	c.retry("remove a member", func(ctx context.Context) error {
 		return post(ctx, pick(c.rng, c.members), 1, "/kontiki/admin", object{"admin": object{"remove": object{"id": removed}}}, nil)
