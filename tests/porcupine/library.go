@@ -13,7 +13,14 @@ import (
 type library struct {
 	program   string
 	hasLeases bool
+	// Small segments are reused within seconds, and only large ones are freed in steps.
+	segmentBytes int
 }
+
+const (
+	smallSegmentBytes = 128 << 10
+	largeSegmentBytes = 1088 << 10
+)
 
 // commands converts writes for an application that kontiki-http serves. Such a system has sessions.
 type commands interface {
@@ -23,11 +30,12 @@ type commands interface {
 
 func (l library) node(m *member, kind object) []string {
 	return []string{l.program, string(encode(object{
-		"dir":     m.dataDir(),
-		"address": m.Address() + peerPort,
-		"http":    m.Address() + clientPort,
-		"leases":  l.hasLeases,
-		"kind":    kind,
+		"dir":           m.dataDir(),
+		"address":       m.Address() + peerPort,
+		"http":          m.Address() + clientPort,
+		"leases":        l.hasLeases,
+		"kind":          kind,
+		"segment_bytes": l.segmentBytes,
 	}))}
 }
 

@@ -14,8 +14,8 @@ const (
 	snapshotReceived  = "snapshot received"
 	snapshotInstalled = "snapshot installed"
 	// From preload/syncs.c.
-	segmentReused = "segment reused"
-	fileShortened = "removed file shortened"
+	segmentReused    = "segment reused"
+	segmentShortened = "removed segment shortened"
 )
 
 var (

@@ -82,7 +82,7 @@ func run() error {
 
 // selectRounds returns the real rounds and the controls that match --only.
 func selectRounds() (real, planted []round, err error) {
-	plain, leased := library{*nodeProgram, false}, library{*nodeProgram, true}
+	plain, leased := library{*nodeProgram, false, smallSegmentBytes}, library{*nodeProgram, true, largeSegmentBytes}
 	real = []round{
 		{name: "typed", newSystem: func() system { return typed{seeded: seeded{plain}} }},
 		{name: "sql", newSystem: func() system { return newSQL(plain) }},
@@ -99,8 +99,8 @@ func selectRounds() (real, planted []round, err error) {
 		planted = append(planted, round{name: "control-sql-" + c.name, newSystem: real[1].newSystem, control: &c})
 	}
 	real = append(real,
-		round{name: "typed-leases", hasLeases: true, newSystem: func() system { return typed{seeded: seeded{leased}} }},
-		round{name: "host-leases", hasLeases: true, newSystem: func() system { return host{library: leased} }},
+		round{name: "typed-leases", hasLeases: true, hasLargeSegments: true, newSystem: func() system { return typed{seeded: seeded{leased}} }},
+		round{name: "host-leases", hasLeases: true, hasLargeSegments: true, newSystem: func() system { return host{library: leased} }},
 	)
 	pattern, err := regexp.Compile(*only)
 	if err != nil {

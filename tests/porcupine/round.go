@@ -19,10 +19,10 @@ const checkLimit = time.Minute
 
 // round runs clients against a new cluster, injects faults, and checks the history.
 type round struct {
-	name      string
-	newSystem func() system
-	hasLeases bool
-	control   *control // nil for a real run
+	name                        string
+	newSystem                   func() system
+	hasLeases, hasLargeSegments bool
+	control                     *control // nil for a real run
 }
 
 // outcome is the result of a round. Its files are in `dir`.
@@ -54,8 +54,11 @@ func (r round) run(out, preload string, seed uint64) (outcome, error) {
 	for _, m := range c.all {
 		result.snapshots += logMarks{m: 0}.count(snapshotInstalled)
 		result.reusedSegments += logMarks{m: 0}.count(segmentReused)
-		result.freeingSteps += logMarks{m: 0}.count(fileShortened)
+		result.freeingSteps += logMarks{m: 0}.count(segmentShortened)
 		result.repetitions += logMarks{m: 0}.count(transactionRepeated)
+	}
+	if r.hasLargeSegments {
+		result.withLargeSegments = 1
 	}
 	if result.problem == nil && r.control == nil {
 		result.problem = result.checkRound()

@@ -21,8 +21,10 @@ type tally struct {
 	leaseReads int
 	// Further runs of the closures of transactions.
 	repetitions int
-	// Purged segments that were overwritten, and truncations of removed files.
+	// Purged segments that were overwritten, and truncations of removed ones.
 	reusedSegments, freeingSteps int
+	// The rounds whose segments are large enough to be freed in steps.
+	withLargeSegments int
 }
 
 func (t *tally) add(other tally) {
@@ -37,13 +39,14 @@ func (t *tally) add(other tally) {
 	t.repetitions += other.repetitions
 	t.reusedSegments += other.reusedSegments
 	t.freeingSteps += other.freeingSteps
+	t.withLargeSegments += other.withLargeSegments
 	t.inImport += other.inImport
 	t.inMigration += other.inMigration
 	t.atCheckpoint += other.atCheckpoint
 }
 
 func (t tally) String() string {
-	text := fmt.Sprintf("%d checked operations, %d unknown and %d rejected writes, %d faults, %d power losses (%d of all members), %d installed snapshots, %d reused segments, %d steps of freeing",
+	text := fmt.Sprintf("%d checked operations, %d unknown and %d rejected writes, %d faults, %d power losses (%d of all members), %d installed snapshots, %d reused segments, %d steps of freeing segments",
 		t.operations.Answered(), t.operations.UnknownWrites, t.operations.RejectedWrites, t.faults, t.powerLosses, t.ofAllMembers, t.snapshots, t.reusedSegments, t.freeingSteps)
 	if counts := t.operations; counts.Transactions > 0 {
 		text += fmt.Sprintf(", %d transactions (%d swaps, %d paid and %d declined transfers, %d repetitions)",
@@ -71,8 +74,7 @@ func (t tally) checkRound() error {
 		atLeast(len(commonFaults), t.faults, "faults"),
 		atLeast(2, t.ofAllMembers, "power losses of all members"),
 		atLeast(1, t.snapshots, "installed snapshots"),
-		atLeast(1, t.reusedSegments, "reused segments"),
-		atLeast(1, t.freeingSteps, "steps that free a removed file"),
+		atLeast(1-t.withLargeSegments, t.reusedSegments, "reused segments"),
 	)
 }
 
@@ -90,5 +92,6 @@ func (t tally) checkCampaign(minutes int) error {
 	return errors.Join(
 		atLeast(1_000_000*minutes/60, t.operations.Answered(), "operations"),
 		atLeast(200*minutes/60, t.powerLosses, "power losses"),
+		atLeast(t.withLargeSegments/2, t.freeingSteps, "steps that free a removed segment"),
 	)
 }

@@ -5,7 +5,7 @@
  *   snapshots  The syncs of new snapshot files do nothing.
  *   early      On a slow disk, the syncs of the log return before their data is durable.
  *
- * It also logs each reuse of a segment, and each step that frees a removed file. */
+ * It also logs each reuse of a segment, and each step that frees a removed one. */
 
 #define _GNU_SOURCE
 #include <fcntl.h>
@@ -15,7 +15,6 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
-#include <sys/stat.h>
 #include <sys/syscall.h>
 #include <time.h>
 #include <unistd.h>
@@ -68,9 +67,8 @@ int rename(const char *from, const char *to) {
 }
 
 int ftruncate64(int descriptor, off64_t length) {
-    struct stat file;
-    if (fstat(descriptor, &file) == 0 && file.st_nlink == 0) {
-        fputs("removed file shortened\n", stderr);
+    if (has_extension(descriptor, ".wal (deleted)")) {
+        fputs("removed segment shortened\n", stderr);
     }
     return (int)syscall(SYS_ftruncate, descriptor, length);
 }

@@ -13,7 +13,7 @@ use tower_service::Service as _;
 
 use crate::{
     Failure, Refusal, serve,
-    settings::{COMPACTION, DRIFT_PPM_MAX, Settings, log_options, tune},
+    settings::{COMPACTION, DRIFT_PPM_MAX, Settings, tune},
     typed::{self, Registers},
     unavailable,
 };
@@ -32,7 +32,7 @@ pub async fn run(
         .machines(KIND, |_| Ok(Typed::new(Registers::default())))
         .tune(tune)
         .compaction(COMPACTION)
-        .log_options(log_options());
+        .log_options(settings.log_options());
     let host = if settings.leases { host.lease_reads(DRIFT_PPM_MAX) } else { host }.start().await?;
     let routes = Router::new()
         .route("/host/create", post(create))

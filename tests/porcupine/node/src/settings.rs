@@ -23,6 +23,7 @@ pub struct Settings {
     /// The address for clients.
     pub http: String,
     pub leases: bool,
+    pub segment_bytes: u64,
     pub kind: Kind,
 }
 
@@ -46,8 +47,12 @@ pub struct Database {
 impl Settings {
     pub fn configure<S: StateMachine>(&self, node: Builder<S>) -> Builder<S> {
         let node =
-            node.trust_network().tune(tune).compaction(COMPACTION).log_options(log_options());
+            node.trust_network().tune(tune).compaction(COMPACTION).log_options(self.log_options());
         if self.leases { node.lease_reads(DRIFT_PPM_MAX) } else { node }
+    }
+
+    pub fn log_options(&self) -> LogOptions {
+        LogOptions { segment_bytes: self.segment_bytes, ..LogOptions::default() }
     }
 }
 
@@ -55,8 +60,4 @@ pub fn tune(config: &mut Config) {
     config.heartbeat_interval = Duration::from_millis(40);
     config.election_timeout = Duration::from_millis(400);
     config.purge_entries_min = 16;
-}
-
-pub fn log_options() -> LogOptions {
-    LogOptions { segment_bytes: 128 << 10, ..LogOptions::default() }
 }
