@@ -5,7 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use kontiki::{
     NodeId,
     transport::Local,
-    unstable::lifecycle::{lineage::SessionOrigin, record::Record},
+    unstable::lifecycle::{
+        lineage::{Lineage, SessionOrigin},
+        record::Record,
+    },
 };
 
 use super::world::{Checked, Host, Stage, Standing};
@@ -28,8 +31,16 @@ pub(super) struct Checker {
 struct Session {
     family: u64,
     tag: u64,
+    /// The lineage or cluster ID that the tag is a hash of.
+    source: u64,
     /// It was tagged with a cluster ID, because an older release took part.
     lacks_lineage: bool,
+}
+
+/// A tag has 24 bits, so one in 17 million pairs of IDs has the same.
+fn is_collision(one: u64, other: u64) -> bool {
+    let tag = |id| Lineage::of_welcome(Some(id)).session_tag(id);
+    one != other && tag(one) == tag(other)
 }
 
 /// The true origin of a message.
@@ -138,7 +149,12 @@ impl Checker {
             // Only the cluster ID is left to compare if both clusters have had an older member.
             let is_excused = session.lacks_lineage && lineage.is_partial;
             let origin = lineage.session_origin(cluster, session.tag);
-            session.family != family && origin == Some(SessionOrigin::Here) && !is_excused
+            let mut sources = lineage.id.into_iter().chain(lineage.is_partial.then_some(cluster));
+            let is_chance = sources.any(|source| is_collision(source, session.source));
+            session.family != family
+                && origin == Some(SessionOrigin::Here)
+                && !is_excused
+                && !is_chance
         };
         let mistaken: Vec<Session> = self.sessions.iter().copied().filter(is_mistaken).collect();
         if mistaken.iter().any(|it| !self.admit_late_founder(Provenance::of(host), it.family)) {
@@ -147,7 +163,9 @@ impl Checker {
         // The sessions of a late founder belong to the family that it has joined.
         let family = mistaken.first().map_or(family, |it| it.family);
         if let Some(tag) = lineage.session_tag(cluster).filter(|_| can_open) {
-            self.sessions.insert(Session { family, tag, lacks_lineage: lineage.is_partial });
+            let lacks_lineage = lineage.is_partial;
+            let source = lineage.id.filter(|_| !lacks_lineage).unwrap_or(cluster);
+            self.sessions.insert(Session { family, tag, source, lacks_lineage });
         }
     }
 
