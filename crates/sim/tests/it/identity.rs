@@ -10,13 +10,13 @@ fn a_seed_determines_its_run() {
 /// A founder is replaced, loses its disk again, and reaches no peer before it bootstraps.
 #[test]
 fn a_removed_founder_cannot_return_with_another_disk() {
-    assert_passes_with(69, "removed founder rejected");
+    assert_passes_with(3, "removed founder rejected");
 }
 
 /// A learner's log is too short to list the leader, and its first attempt to dial the leader fails.
 #[test]
 fn a_learner_keeps_dialing_a_leader_that_is_missing_from_its_membership() {
-    assert_passes_with(11, "unlisted leader not reached");
+    assert_passes_with(1_829, "unlisted leader not reached");
 }
 
 #[test]
@@ -26,27 +26,27 @@ fn a_removal_with_an_unknown_outcome_may_take_effect_once_the_disks_work() {
 
 #[test]
 fn a_cluster_serves_after_one_of_its_two_slow_voters_is_removed() {
-    assert_passes_with(56, "removal approved");
+    assert_passes_with(6, "removal approved");
 }
 
 /// The cluster was rebuilt, so it has another ID.
 #[test]
 fn a_replaced_founder_that_is_wiped_again_is_fenced() {
-    assert_passes_with(80, "wiped founder fenced");
+    assert_passes_with(10, "wiped founder fenced");
 }
 
 /// One member has never seen a store ID under that node ID.
 #[test]
 fn a_founder_may_start_for_the_first_time_after_its_replacement() {
-    assert_passes_with(45, "leftover disk started");
-    assert_passes_with(65, "leftover disk started");
+    assert_passes_with(5, "leftover disk started");
+    assert_passes_with(33, "leftover disk started");
 }
 
 #[test]
 fn a_cluster_with_seeds_keeps_its_number_of_voters() {
-    assert_passes_with(12, "voter target raised");
-    assert_passes_with(63, "seed preferred");
-    assert_passes_with(125, "voter demoted");
+    assert_passes_with(19, "voter target raised");
+    assert_passes_with(28, "seed preferred");
+    assert_passes_with(15, "voter demoted");
 }
 
 /// Also fails if a change to the simulation has given the seed another scenario.
