@@ -17,29 +17,7 @@ pub(super) const FENCE_SECONDS: u64 = 5;
 
 impl World {
     pub(super) fn play(&mut self) -> Checked {
-        for site in 0..2 {
-            let kind = *self.draws.pick(&[Kind::Seeds, Kind::Listed, Kind::Grown]);
-            let names = (0..3).map(|number| format!("n{number}.site{site}:1"));
-            let listed = names.take(if kind == Kind::Grown { 1 } else { 3 }).collect::<Vec<_>>();
-            self.sites.push(Site {
-                kind,
-                hosts: Vec::new(),
-                listed: listed.clone(),
-                family: 0,
-                is_rebuilt: false,
-                voters: None,
-            });
-            let token = if site == 1 && self.draws.percent(25) { "other" } else { "" };
-            self.sites[site].hosts =
-                listed.iter().map(|name| self.new_host(site, name, token)).collect();
-        }
-        // The second site is a bystander, which the stale names of the first lead to.
-        self.bootstrap(1)?;
-        self.bootstrap(0)?;
-        if self.sites[0].kind == Kind::Grown {
-            self.grow()?;
-            self.grow()?;
-        }
+        self.begin()?;
         for _ in 0..EPISODES {
             let hosts = self.sites[0].hosts.clone();
             let host = *self.draws.pick(&hosts);
@@ -80,6 +58,34 @@ impl World {
         }
         self.settle(1)?;
         self.await_calm()
+    }
+
+    /// Starts a cluster of three in the first site, and one in the second.
+    pub(super) fn begin(&mut self) -> Checked {
+        for site in 0..2 {
+            let kind = *self.draws.pick(&[Kind::Seeds, Kind::Listed, Kind::Grown]);
+            let names = (0..3).map(|number| format!("n{number}.site{site}:1"));
+            let listed = names.take(if kind == Kind::Grown { 1 } else { 3 }).collect::<Vec<_>>();
+            self.sites.push(Site {
+                kind,
+                hosts: Vec::new(),
+                listed: listed.clone(),
+                family: 0,
+                is_rebuilt: false,
+                voters: None,
+            });
+            let token = if site == 1 && self.draws.percent(25) { "other" } else { "" };
+            self.sites[site].hosts =
+                listed.iter().map(|name| self.new_host(site, name, token)).collect();
+        }
+        // The second site is a bystander, which the stale names of the first lead to.
+        self.bootstrap(1)?;
+        self.bootstrap(0)?;
+        if self.sites[0].kind == Kind::Grown {
+            self.grow()?;
+            self.grow()?;
+        }
+        Ok(())
     }
 
     /// Wipes all hosts of a site for a new cluster with the same settings. Returns those that are

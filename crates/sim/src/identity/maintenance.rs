@@ -112,7 +112,30 @@ impl World {
     }
 
     fn try_removal(&mut self, target: usize, id: NodeId, is_spare: bool) -> Checked {
-        match if is_spare { Removal::Approved } else { self.request_removal(id)? } {
+        let removal = match self.leader(0) {
+            _ if is_spare => Removal::Approved,
+            Some(leader) => self.request_removal(leader, id)?,
+            None => Removal::Refused,
+        };
+        self.complete_removal(target, id, removal)
+    }
+
+    /// A follower requests its own removal just after its links have failed.
+    pub(super) fn play_lost_removal(&mut self) -> Checked {
+        self.begin()?;
+        let leader = self.leader(0);
+        let follower = self.voting_hosts().into_iter().find(|&host| Some(host) != leader);
+        let follower = follower.expect("the site has three voters");
+        let id = self.member(follower).expect("the site has settled").local.id;
+        self.hosts[follower].is_cut_off = true;
+        let removal = self.request_removal(follower, id)?;
+        self.hosts[follower].is_cut_off = false;
+        self.complete_removal(follower, id, removal)?;
+        self.settle(0)
+    }
+
+    fn complete_removal(&mut self, target: usize, id: NodeId, removal: Removal) -> Checked {
+        match removal {
             Removal::Refused => {
                 self.note(target, "removal refused", "");
                 return self.end_impairments();
@@ -138,11 +161,10 @@ impl World {
         self.add_member(target)
     }
 
-    fn request_removal(&mut self, id: NodeId) -> Result<Removal, String> {
-        let Some(leader) = self.leader(0) else { return Ok(Removal::Refused) };
+    fn request_removal(&mut self, via: usize, id: NodeId) -> Result<Removal, String> {
         let change = ChangeSet::one(Change::Remove(id));
         let result =
-            self.await_response(|world, respond| world.change_membership(leader, change, respond))?;
+            self.await_response(|world, respond| world.change_membership(via, change, respond))?;
         // The request may time out on slow disks, so the logs decide.
         let mut members = self.sites[0].hosts.iter().filter_map(|host| self.member(*host));
         let is_appended =

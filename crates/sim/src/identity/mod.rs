@@ -30,8 +30,21 @@ use crate::{
 ///
 /// Returns the first violated property.
 pub fn run(seed: u64) -> Result<Coverage, Failure> {
+    run_with(seed, world::World::play)
+}
+
+/// Like [`run`], but with one removal whose outcome is unknown. Random runs rarely have one.
+///
+/// # Errors
+///
+/// Returns the first violated property.
+pub fn run_lost_removal(seed: u64) -> Result<Coverage, Failure> {
+    run_with(seed, world::World::play_lost_removal)
+}
+
+fn run_with(seed: u64, play: fn(&mut world::World) -> world::Checked) -> Result<Coverage, Failure> {
     let mut world = world::World::new(seed);
-    match world.play() {
+    match play(&mut world) {
         Ok(()) => Ok(world.coverage),
         Err(what) => Err(world.into_failure(what)),
     }

@@ -1,6 +1,6 @@
 //! Single seeds of the simulation of identities.
 
-use kontiki_sim::identity;
+use kontiki_sim::{Failure, groups::Coverage, identity};
 
 #[test]
 fn a_seed_determines_its_run() {
@@ -20,8 +20,8 @@ fn a_learner_keeps_dialing_a_leader_that_is_missing_from_its_membership() {
 }
 
 #[test]
-fn a_removal_with_an_unknown_outcome_may_take_effect_once_the_disks_work() {
-    assert_passes_with(5_692, "removal undecided");
+fn a_removal_with_an_unknown_outcome_may_take_effect_later() {
+    assert_has(identity::run_lost_removal, 1, "removal undecided");
 }
 
 #[test]
@@ -49,8 +49,12 @@ fn a_cluster_with_seeds_keeps_its_number_of_voters() {
     assert_passes_with(15, "voter demoted");
 }
 
-/// Also fails if a change to the simulation has given the seed another scenario.
 fn assert_passes_with(seed: u64, event: &str) {
-    let events = identity::run(seed).unwrap_or_else(|failure| panic!("seed {seed}:\n{failure}"));
+    assert_has(identity::run, seed, event);
+}
+
+/// Also fails if a change to the simulation has given the seed another scenario.
+fn assert_has(run: fn(u64) -> Result<Coverage, Failure>, seed: u64, event: &str) {
+    let events = run(seed).unwrap_or_else(|failure| panic!("seed {seed}:\n{failure}"));
     assert!(events.contains_key(event), "seed {seed} lacks {event:?}; find one that has it");
 }
