@@ -4,7 +4,6 @@
 
 use std::{
     path::{Path, PathBuf},
-    slice,
     sync::Arc,
 };
 
@@ -52,14 +51,21 @@ impl Host {
 
     fn new(disk: &SimDisk, segment_bytes: usize) -> Self {
         let mut host = Self::open(disk, segment_bytes);
-        let genesis = Arc::new(Membership::of_voters([(NodeId(1), "1"), (NodeId(2), "2")]));
-        for group in [BUSY, PINNING] {
-            let genesis = Arc::clone(&genesis);
-            let spec = ReplicaSpec { group, node: NodeId(1), kind: "kind".into(), genesis };
-            host.log.prepare(slice::from_ref(&spec)).unwrap();
-            host.log.register(&[RegistryRecord::Replica(spec)]).unwrap();
-        }
+        host.create([BUSY, PINNING]);
         host
+    }
+
+    /// Creates the groups with one frame.
+    fn create(&mut self, groups: impl IntoIterator<Item = GroupId>) {
+        let genesis = Arc::new(Membership::of_voters([(NodeId(1), "1"), (NodeId(2), "2")]));
+        let spec = |group| {
+            let genesis = Arc::clone(&genesis);
+            ReplicaSpec { group, node: NodeId(1), kind: "kind".into(), genesis }
+        };
+        let specs: Vec<_> = groups.into_iter().map(spec).collect();
+        self.log.prepare(&specs).unwrap();
+        let records: Vec<_> = specs.into_iter().map(RegistryRecord::Replica).collect();
+        self.log.register(&records).unwrap();
     }
 
     /// Returns a log that has just begun to write a recycled segment.
@@ -288,14 +294,14 @@ fn a_file_that_has_had_a_failed_sync_is_not_reused() {
 #[test]
 fn an_erasure_reveals_no_old_contents_under_a_seal_whose_sync_has_failed() {
     let mut failed_seals = 0;
-    // The seals start at every position in their sectors.
-    for bytes in (5_000..5_000 + SECTOR).step_by(FRAME_ALIGN) {
+    // The size of the last frame, and of its repeated list of groups, moves the seal within a sector.
+    for groups in 19..27 {
         let base = SimDisk::new();
         let mut host = Host::recycling(&base, SEGMENT_BYTES);
         while base.content(&host.current()).len() < host.tail() + 20_000 || !host.is_recycled() {
             host.churn(9_000).unwrap();
         }
-        host.write(BUSY, vec![OLD; bytes], false).unwrap();
+        host.create((3..3 + groups).map(GroupId));
         let (sealed, acknowledged) = (host.current(), host.last(BUSY));
         // The number of an operation decides which sectors its failure loses.
         for (skipped, op) in (0..8).flat_map(|skipped| (1..=16).map(move |op| (skipped, op))) {
@@ -307,7 +313,7 @@ fn an_erasure_reveals_no_old_contents_under_a_seal_whose_sync_has_failed() {
             if matches!(result, Err(LogError::Io { op: "sync", path, .. }) if path == sealed) {
                 failed_seals += usize::from(host.current() != sealed);
                 disk.kill();
-                assert_keeps(&disk, acknowledged, &format!("{bytes} bytes, op {skipped}+{op}"));
+                assert_keeps(&disk, acknowledged, &format!("{groups} groups, op {skipped}+{op}"));
             }
         }
     }
