@@ -9,7 +9,7 @@
 use std::fs;
 
 use super::{CURRENT_LEVEL, LOWEST_LEVEL, ask, unpack, until_level, until_level_at};
-use crate::servers::{Servers, kontiki, run, shared};
+use crate::servers::{Servers, kontiki, run, shared, until};
 
 const ALL_KEYS: [&str; 5] = ["get", "--prefix", "", "-w", "json"];
 
@@ -113,10 +113,12 @@ impl Cluster {
         }
         for &index in indexes {
             self.servers.until_ready(index).await;
+            self.until_moved(index, indexes).await;
             let name = self.servers.name(index);
             let at = self.servers.endpoint(index);
             let at_revision = |revision| ask(&at, &[&ALL_KEYS[..], &["--rev", revision]].concat());
-            assert!(ask(&at, &ALL_KEYS) == self.keys, "{name}: the keys differ");
+            let keys = ask(&at, &ALL_KEYS);
+            assert!(keys == self.keys, "{name}: the keys differ: {keys:.300}");
             assert!(
                 at_revision(&self.old_revision) == self.old_keys,
                 "{name}: the history differs"
@@ -127,6 +129,16 @@ impl Cluster {
             assert_eq!(ask(&at, &["put", "probe", "value"]), "OK", "{name}");
             assert_eq!(ask(&at, &["del", "probe"]), "1", "{name}");
         }
+    }
+
+    /// Waits until a member knows the new ports. Each move closes connections, which can lose a request.
+    async fn until_moved(&self, at: usize, indexes: &[usize]) {
+        until("the members have moved", async || {
+            let members = ask(&self.servers.endpoint(at), &["members"]);
+            let has_moved = |&index: &usize| members.contains(&self.servers.peer_url(index));
+            indexes.iter().all(has_moved).then_some(())
+        })
+        .await;
     }
 
     /// No peer can repair a rebuilt member, so each directory must hold all keys.
