@@ -33,7 +33,7 @@ pub enum ExtensionItem {
     RequestReports,
     /// A follower's request for a read index.
     Read(ReadRequest),
-    /// A follower's offer to [commit by itself](crate::Options::allows_follower_commit). A
+    /// A follower's offer to [commit locally](crate::Options::allows_follower_commit). A
     /// [`Read`](Self::Read) in an extension without it withdraws the offer.
     CanCommit,
     /// The leader's announcement that its log is durable up to this index, and that it forms a quorum

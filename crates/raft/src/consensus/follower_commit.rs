@@ -114,7 +114,7 @@ impl Announcements {
         self.0.entry(from).or_default().is_offering = is_offering;
     }
 
-    /// Returns the highest index that a follower may have committed by itself.
+    /// Returns the highest index that a follower may have committed locally.
     pub(crate) fn highest(&self) -> Index {
         self.0.values().map(|committer| committer.announced).max().unwrap_or_default()
     }
@@ -157,8 +157,8 @@ impl Replication {
         });
     }
 
-    /// Sends a follower the uncommitted `index` of its confirmed reads, if it can commit that index by
-    /// itself. Returns `false` otherwise.
+    /// Sends a follower the uncommitted `index` of its confirmed reads, if it can commit that index
+    /// locally. Returns `false` otherwise.
     pub(crate) fn try_announce_read(
         &mut self,
         node: &mut Node,
@@ -221,8 +221,8 @@ fn announceable_index(node: &Node, progress: &Progress) -> Index {
     node.writes.durable_index().min(progress.next_index().prev())
 }
 
-/// Returns whether this node and `peer` may commit by themselves. With a witness, the leader alone decides
-/// whether an entry has enough copies.
+/// Returns whether this node and `peer` form a quorum for follower commit. With a witness, the
+/// leader alone decides whether an entry has enough copies.
 fn is_quorum_with(node: &Node, peer: NodeId) -> bool {
     let membership = node.memberships.current();
     !membership.is_joint()

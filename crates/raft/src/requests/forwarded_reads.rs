@@ -6,7 +6,7 @@
 //! The first request for a batch is a [`ReadRequest`] if possible, which can save the leader's round.
 //! A retry is an ordinary message.
 //!
-//! The leader may answer the first request with an index that this node has yet to commit by itself.
+//! The leader may answer the first request with an index that this node has yet to commit locally.
 //! The batch stays open until then, so that it is retried or rejected like an unanswered one.
 
 use std::collections::BTreeMap;

@@ -461,7 +461,7 @@ fn a_file_with_a_reader_is_not_reused() {
 
 type Pause = (mpsc::Sender<()>, mpsc::Receiver<()>);
 
-/// Announces the next read, and delays it until it is told to continue.
+/// Announces the next read, and pauses it until the test resumes it.
 #[derive(Debug)]
 struct PausedRead(Mutex<Option<Pause>>);
 
