@@ -17,8 +17,9 @@ use serde::{Deserialize, de::DeserializeOwned};
 use tokio::{sync::OwnedSemaphorePermit, time::timeout};
 
 use crate::{
-    Access,
-    limits::{BodyReader, Budget, REQUEST_BYTES_MAX, connections_max},
+    Access, dispatch,
+    frames::CALLS,
+    limits::{BodyReader, Budget, REQUEST_BYTES_MAX, connections_max, has_media_type},
     size,
     wire::{self, CALL_PATH, Failure, Refusal, Reply},
 };
@@ -53,7 +54,7 @@ impl<A: Transactional<D>, D: Database> Servable for Persistent<A, D> {
 ///
 /// | Route | Body |
 /// | --- | --- |
-/// | `POST /kontiki/call` | A message of a [client](crate::connect) |
+/// | `POST /kontiki/call` | One or more messages of a [client](crate::connect) |
 /// | `POST /kontiki/execute` | One command. Sending it again executes it again |
 /// | `POST /kontiki/query` | One query |
 ///
@@ -115,15 +116,37 @@ fn routes<S: TypedMachine, P: Protocol>(
 
 impl<S: TypedMachine, P: Protocol> Api<S, P> {
     async fn call(State(api): State<Arc<Self>>, request: Request) -> Reply {
+        if has_media_type(request.headers(), CALLS) {
+            let body = api.bodies.read_bytes(request.into_body()).await?;
+            return dispatch::respond(&body, |message| {
+                let admitted = api.admit(message);
+                let api = Arc::clone(&api);
+                async move {
+                    match admitted {
+                        Ok((request, reserved)) => (api.serve(request).await, Some(reserved)),
+                        Err(refusal) => (Err(refusal), None),
+                    }
+                }
+            });
+        }
         let body = api.bodies.read(request).await?;
-        size::check(&body, api.raft.request_bytes_max())?;
-        let request: RequestOf<P> = serde_json::from_slice(&body)
-            .map_err(|error| undecodable(&body, &error, P::VERSION))?;
-        let is_query = request.query().is_some();
-        let budget = if is_query { &api.queries } else { &api.commands };
-        let _reserved = budget.reserve(body.len())?;
+        let (request, _reserved) = api.admit(&body)?;
         drop(body);
-        let response = (api.serve)(&api.raft, request).await;
+        api.serve(request).await
+    }
+
+    /// Decodes the message of a client, and reserves its share of a budget.
+    fn admit(&self, body: &[u8]) -> Result<(RequestOf<P>, OwnedSemaphorePermit), Refusal> {
+        size::check(body, self.raft.request_bytes_max())?;
+        let request: RequestOf<P> =
+            serde_json::from_slice(body).map_err(|error| undecodable(body, &error, P::VERSION))?;
+        let budget = if request.query().is_some() { &self.queries } else { &self.commands };
+        Ok((request, budget.reserve(body.len())?))
+    }
+
+    async fn serve(&self, request: RequestOf<P>) -> Reply {
+        let is_query = request.query().is_some();
+        let response = (self.serve)(&self.raft, request).await;
         if is_query { wire::answered(&response) } else { wire::applied(&response) }
     }
 

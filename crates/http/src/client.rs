@@ -1,6 +1,6 @@
 //! Builds clients, and carries their requests over HTTP.
 
-use std::{any::TypeId, fmt, net::IpAddr};
+use std::{any::TypeId, fmt, net::IpAddr, sync::Arc};
 
 use axum::{
     BoxError,
@@ -22,13 +22,15 @@ use kontiki::{
 use serde::{Deserialize, de::IgnoredAny};
 
 use crate::{
+    combiner::{Combiner, Delivery},
     connector::Connector,
+    frames::CALLS,
     limits::{HEADER_TIMEOUT, REQUEST_BYTES_MAX, too_large},
     operator::NodeClient,
     wire::{self, ADMIN_PATH, CALL_PATH, Failure, JSON},
 };
 
-const RESPONSE_BYTES_MAX: usize = 256 << 20;
+pub(crate) const RESPONSE_BYTES_MAX: usize = 256 << 20;
 
 /// Starts building a client for the servers at `urls`, such as `https://db1.internal:8001`. If the router
 /// is nested, append its prefix.
@@ -146,7 +148,7 @@ impl ClientBuilder {
             .pool_timer(TokioTimer::new())
             .build(Connector::new(tls));
         let authorization = self.token.as_deref().map(authorization).transpose()?;
-        Ok(Http { pool, url, authorization })
+        Ok(Http { pool, url, authorization, combiner: Arc::default() })
     }
 }
 
@@ -190,6 +192,9 @@ impl fmt::Debug for ClientBuilder {
 /// The [`Connection`] of a client to one server. It sends each call once, follows no redirects, and
 /// ignores proxy variables.
 ///
+/// Under load, small calls that start at the same time share one request, whose response is streamed. If a
+/// server or a proxy refuses or buffers that, each call gets its own request for the next minute.
+///
 /// It accepts responses of up to 256 MiB. A wrong token, or a request that is too large or cannot
 /// be decoded, fails at once with `ClientError::Rejected`.
 ///
@@ -197,11 +202,12 @@ impl fmt::Debug for ClientBuilder {
 /// to the next URL. After a redirect or a status such as 401, 404 or 405, the call has had no effect,
 /// and the client fails at once if every URL responds like that. After any other status, such as 502,
 /// the call may have been forwarded.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Http {
     pool: legacy::Client<Connector, Full<Bytes>>,
     url: Uri,
     authorization: Option<HeaderValue>,
+    combiner: Arc<Combiner>,
 }
 
 /// A call of [`Http`] that has received no response from a server. The client retries it.
@@ -215,7 +221,7 @@ pub struct CallError {
 /// The status with which a proxy or another route has turned a call away.
 #[derive(Debug, thiserror::Error)]
 #[error("it returned {0} without reaching a Kontiki server; check the URL and any proxy")]
-struct Misdirected(StatusCode);
+pub(crate) struct Misdirected(StatusCode);
 
 impl<P: Protocol> Connection<P> for Http {
     type Error = CallError;
@@ -229,7 +235,7 @@ impl<P: Protocol> Connection<P> for Http {
         let is_query = request.query().is_some();
         async move {
             let received = match body {
-                Ok(body) => self.post(body, is_query).await,
+                Ok(body) => self.exchange(body, is_query).await,
                 Err(error) => Ok(rejected(format!("cannot encode the request as JSON: {error}"))),
             };
             received
@@ -244,7 +250,7 @@ impl<P: Protocol> Connection<P> for Http {
 }
 
 /// The result of a call, unless it has failed with a [`CallError`].
-enum Received {
+pub(crate) enum Received {
     Message(Bytes),
     Failure(Failure),
 }
@@ -261,14 +267,46 @@ impl Http {
         url: Uri,
         body: Vec<u8>,
     ) -> Result<Response<Incoming>, legacy::Error> {
+        self.send_as(JSON, method, url, body).await
+    }
+
+    /// Sends the [frames](crate::frames) of several calls.
+    pub(crate) async fn send_calls(
+        &self,
+        body: Vec<u8>,
+    ) -> Result<Response<Incoming>, legacy::Error> {
+        self.send_as(CALLS, Method::POST, self.url.clone(), body).await
+    }
+
+    pub(crate) fn combiner(&self) -> &Combiner {
+        &self.combiner
+    }
+
+    async fn send_as(
+        &self,
+        media_type: &'static str,
+        method: Method,
+        url: Uri,
+        body: Vec<u8>,
+    ) -> Result<Response<Incoming>, legacy::Error> {
         let mut request = Request::new(body.into());
         *request.method_mut() = method;
         *request.uri_mut() = url;
-        request.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(JSON));
+        request.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(media_type));
         if let Some(value) = &self.authorization {
             request.headers_mut().insert(header::AUTHORIZATION, value.clone());
         }
         self.pool.request(request).await
+    }
+
+    async fn exchange(&self, body: Vec<u8>, is_query: bool) -> Result<Received, BoxError> {
+        let _in_flight = self.combiner.enter();
+        match self.combiner.submit(self, body, is_query).await {
+            Delivery::Alone(body) => Box::pin(self.post(body, is_query)).await,
+            Delivery::Responded(message) => Ok(Received::Message(message)),
+            Delivery::TooLarge => oversized(is_query),
+            Delivery::Failed(reason) => Err(reason.into()),
+        }
     }
 
     async fn post(&self, body: Vec<u8>, is_query: bool) -> Result<Received, BoxError> {
@@ -283,25 +321,36 @@ impl Http {
             }
             response => response?,
         };
-        let status = response.status();
-        let body = match Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await {
-            Err(error) if is_query && error.is::<LengthLimitError>() => {
-                return Ok(rejected(format!("the answer exceeds {RESPONSE_BYTES_MAX} bytes")));
-            }
-            body => body?.to_bytes(),
-        };
-        if status == StatusCode::OK {
-            return Ok(Received::Message(body));
-        }
-        if let Ok(failure) = serde_json::from_slice(&body) {
-            return Ok(Received::Failure(failure));
-        }
-        // A proxy or another route has responded. Even after a 503, it may have forwarded the call.
-        match status.as_u16() {
-            300..=407 | 410..=417 | 421 | 431 => Err(Misdirected(status).into()),
-            _ => Err(format!("the server returned {status}").into()),
-        }
+        receive(response, is_query).await
     }
+}
+
+pub(crate) async fn receive(
+    response: Response<Incoming>,
+    is_query: bool,
+) -> Result<Received, BoxError> {
+    let status = response.status();
+    let body = match Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await {
+        Err(error) if error.is::<LengthLimitError>() => return oversized(is_query),
+        body => body?.to_bytes(),
+    };
+    if status == StatusCode::OK {
+        return Ok(Received::Message(body));
+    }
+    if let Ok(failure) = serde_json::from_slice(&body) {
+        return Ok(Received::Failure(failure));
+    }
+    // A proxy or another route has responded. Even after a 503, it may have forwarded the call.
+    match status.as_u16() {
+        300..=407 | 410..=417 | 421 | 431 => Err(Misdirected(status).into()),
+        _ => Err(format!("the server returned {status}").into()),
+    }
+}
+
+/// A command may have been applied, so it is not rejected.
+fn oversized(is_query: bool) -> Result<Received, BoxError> {
+    let reason = format!("the answer exceeds {RESPONSE_BYTES_MAX} bytes");
+    if is_query { Ok(rejected(reason)) } else { Err(reason.into()) }
 }
 
 fn decode<P: Protocol>(received: Received) -> Result<ResponseOf<P>, BoxError> {

@@ -61,7 +61,7 @@ impl Budget {
     }
 }
 
-/// Receives JSON bodies.
+/// Receives the bodies of requests.
 pub(crate) struct BodyReader {
     bytes_max: usize,
     budget: Budget,
@@ -73,20 +73,29 @@ impl BodyReader {
         Self { bytes_max, budget: Budget::new("uploads", total, total) }
     }
 
+    /// Reads a JSON body.
     pub(crate) async fn read(&self, request: Request) -> Result<Vec<u8>, Refusal> {
-        let (head, mut body) = request.into_parts();
-        match timeout(BODY_TIMEOUT, self.collect(&head.headers, &mut body)).await {
+        if !has_media_type(request.headers(), JSON) {
+            discard(request.into_body());
+            let reason = "the request needs the header `Content-Type: application/json`";
+            return Err(Refusal::rejected(StatusCode::UNSUPPORTED_MEDIA_TYPE, reason));
+        }
+        let mut bytes = self.read_bytes(request.into_body()).await?;
+        if bytes.starts_with(BYTE_ORDER_MARK) {
+            bytes.drain(..BYTE_ORDER_MARK.len());
+        }
+        Ok(bytes)
+    }
+
+    pub(crate) async fn read_bytes(&self, mut body: Body) -> Result<Vec<u8>, Refusal> {
+        match timeout(BODY_TIMEOUT, self.collect(&mut body)).await {
             Ok(result) => result.inspect_err(|_| discard(body)),
             Err(_) => Err(Refusal::unavailable("the request body did not arrive in time")
                 .with_status(StatusCode::REQUEST_TIMEOUT)),
         }
     }
 
-    async fn collect(&self, headers: &HeaderMap, body: &mut Body) -> Result<Vec<u8>, Refusal> {
-        if !is_json(headers) {
-            let reason = "the request needs the header `Content-Type: application/json`";
-            return Err(Refusal::rejected(StatusCode::UNSUPPORTED_MEDIA_TYPE, reason));
-        }
+    async fn collect(&self, body: &mut Body) -> Result<Vec<u8>, Refusal> {
         self.check_size(body.size_hint().lower().try_into().unwrap_or(usize::MAX))?;
         // Only bytes that have arrived count, so a stalled upload takes little from the others.
         let mut reserved = self.budget.reserve(0)?;
@@ -96,9 +105,6 @@ impl BodyReader {
             self.check_size(bytes.len() + data.len())?;
             reserved.merge(self.budget.reserve(data.len())?);
             bytes.extend_from_slice(&data);
-        }
-        if bytes.starts_with(BYTE_ORDER_MARK) {
-            bytes.drain(..BYTE_ORDER_MARK.len());
         }
         Ok(bytes)
     }
@@ -118,10 +124,10 @@ pub(crate) fn too_large(bytes_max: usize) -> String {
     format!("the request exceeds the limit of {bytes_max} bytes")
 }
 
-fn is_json(headers: &HeaderMap) -> bool {
+pub(crate) fn has_media_type(headers: &HeaderMap, expected: &str) -> bool {
     let value = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
     let media_type = value.and_then(|value| value.split(';').next());
-    media_type.is_some_and(|name| name.trim().eq_ignore_ascii_case(JSON))
+    media_type.is_some_and(|name| name.trim().eq_ignore_ascii_case(expected))
 }
 
 /// Drains the body of a refused request in the background. Closing a socket with unread data resets

@@ -5,6 +5,7 @@
 mod access;
 mod admin;
 mod client;
+mod combined;
 mod common;
 mod example;
 mod limits;
