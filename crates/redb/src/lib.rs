@@ -87,7 +87,7 @@ use kontiki::{
     Disk, RealDisk,
     db::{
         self, Database, Digest, ErrorClass, Interrupt, Never, RowChanges, Rows, Rules, SpaceProbe,
-        Step, SyncFn, VerifyFn,
+        Step, SyncFn, VerifyFn, ViewFn,
     },
     storage::DiskSpace,
 };
@@ -415,17 +415,21 @@ impl Database for Redb {
 
     fn view(&self) -> io::Result<View> {
         self.check_readable()?;
-        let (transaction, source) = if let Some(store) = self.store.get() {
-            (store.database().begin_read(), Source::Store(Arc::clone(store)))
-        } else {
-            let database = store::open_read_only(&self.path, &self.options)?;
-            (database.begin_read(), Source::Foreign { _database: database })
-        };
+        if let Some(store) = self.store.get() {
+            return View::of(store, &self.catalog);
+        }
+        let database = store::open_read_only(&self.path, &self.options)?;
         Ok(View {
-            transaction: transaction.map_err(to_io)?,
+            transaction: database.begin_read().map_err(to_io)?,
             catalog: Arc::clone(&self.catalog),
-            source,
+            source: Source::Foreign { _database: database },
         })
+    }
+
+    fn viewer(&self) -> Option<ViewFn<View>> {
+        let store = Arc::clone(self.store.get()?);
+        let catalog = Arc::clone(&self.catalog);
+        Some(Box::new(move || View::of(&store, &catalog)))
     }
 
     fn verifier(&self) -> VerifyFn {
@@ -527,6 +531,16 @@ fn store_rows(tx: &WriteTransaction, changes: RowChanges) -> Result<(), redb::Er
 
 fn dir_of(path: &Path) -> &Path {
     path.parent().unwrap_or(path)
+}
+
+impl View {
+    fn of(store: &Arc<Store>, catalog: &Arc<Catalog>) -> io::Result<Self> {
+        Ok(Self {
+            transaction: store.database().begin_read().map_err(to_io)?,
+            catalog: Arc::clone(catalog),
+            source: Source::Store(Arc::clone(store)),
+        })
+    }
 }
 
 impl Deref for View {

@@ -12,11 +12,13 @@
 //! This crate accepts rusqlite 0.43 and 0.44, so a program can also depend on sqlx, diesel or
 //! `rusqlite_migration`. Those crates cannot write to the replicated database.
 
+mod bytecode;
 mod describe;
 mod digest;
 mod dump;
 mod errors;
 mod files;
+mod footprint;
 mod guard;
 mod legacy;
 mod math;
@@ -43,7 +45,7 @@ use kontiki::{
     Context, Disk as _, RealDisk,
     db::{
         self, Database, Digest, ErrorClass, ExportFn, ImportFn, Interrupt, Never, RowChanges, Rows,
-        Rules, SpaceProbe, Step, SyncFn, VerifyFn,
+        Rules, SpaceProbe, Step, SyncFn, VerifyFn, ViewFn,
     },
     storage::DiskSpace,
 };
@@ -277,6 +279,18 @@ impl Database for Sqlite {
         self.writer.as_ref().is_ok_and(|writer| writer.guard().needs_commit())
     }
 
+    fn begin_savepoint(&self, tx: &Connection) -> io::Result<bool> {
+        self.writer()?.guard().begin_savepoint(tx).map_err(to_io)
+    }
+
+    fn release_savepoint(&self, tx: &Connection) -> io::Result<()> {
+        self.writer()?.guard().release_savepoint(tx).map_err(to_io)
+    }
+
+    fn roll_back_savepoint(&self, tx: &Connection) -> io::Result<bool> {
+        self.writer()?.guard().roll_back_savepoint(tx).map_err(to_io)
+    }
+
     fn classify(error: rusqlite::Error) -> ErrorClass {
         if is_deterministic(&error) {
             ErrorClass::Command(error.to_string())
@@ -327,6 +341,10 @@ impl Database for Sqlite {
 
     fn view(&self) -> io::Result<View> {
         self.writer()?.view()
+    }
+
+    fn viewer(&self) -> Option<ViewFn<View>> {
+        self.writer.as_ref().ok().map(Writer::viewer)
     }
 
     fn read<T>(view: &View, query: impl FnOnce(&Connection) -> T) -> T {

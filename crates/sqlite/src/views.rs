@@ -1,10 +1,11 @@
 //! Read transactions on a pool of connections.
 
 use std::{
+    cell::OnceCell,
     fmt,
     ops::Deref,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockWriteGuard,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
 };
@@ -15,7 +16,12 @@ use rusqlite::{
     hooks::{AuthAction, AuthContext, Authorization},
 };
 
-use crate::{INTERRUPT_STEPS, files::location::DatabaseFile, guard::authorizer::connection_denial};
+use crate::{
+    INTERRUPT_STEPS,
+    files::location::DatabaseFile,
+    footprint::{Analyzer, CatalogCache, Footprint},
+    guard::authorizer::connection_denial,
+};
 
 /// Enough for the queries that a node runs at once.
 const IDLE_MAX: usize = 8;
@@ -41,6 +47,9 @@ pub(crate) struct Pool {
     idle: Mutex<Vec<Reader>>,
     /// Each [`Scan`] holds a clone.
     scans: Arc<()>,
+    /// Locked for writing while no view may start.
+    admission: RwLock<()>,
+    catalog: CatalogCache,
 }
 
 /// Tells the writer not to wait for the end of a view, because it reads the whole database.
@@ -59,11 +68,23 @@ pub struct View {
     /// `None` only while it is dropped.
     reader: Option<Reader>,
     pool: Arc<Pool>,
+    analyzer: OnceCell<Option<Analyzer>>,
 }
 
 impl Pool {
     pub(crate) fn new(file: Arc<DatabaseFile>) -> Self {
-        Self { file, idle: Mutex::default(), scans: Arc::default() }
+        Self {
+            file,
+            idle: Mutex::default(),
+            scans: Arc::default(),
+            admission: RwLock::default(),
+            catalog: CatalogCache::default(),
+        }
+    }
+
+    /// Delays new views until the result is dropped.
+    pub(crate) fn pause(&self) -> RwLockWriteGuard<'_, ()> {
+        self.admission.write().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn is_scanned(&self) -> bool {
@@ -71,12 +92,13 @@ impl Pool {
     }
 
     pub(crate) fn view(self: &Arc<Self>) -> rusqlite::Result<View> {
+        drop(self.admission.read());
         let idle = self.idle().pop();
         let reader = idle.map_or_else(|| Reader::open(&self.file), Ok)?;
         reader.execute("BEGIN /* kontiki */")?;
         // A transaction fixes its view at the first read.
         reader.connection.prepare_cached("SELECT 1 FROM sqlite_schema")?.exists([])?;
-        Ok(View { reader: Some(reader), pool: Arc::clone(self) })
+        Ok(View { reader: Some(reader), pool: Arc::clone(self), analyzer: OnceCell::new() })
     }
 
     fn idle(&self) -> MutexGuard<'_, Vec<Reader>> {
@@ -136,6 +158,12 @@ impl View {
         if let Some(reader) = &mut self.reader {
             set_interrupt(&mut reader.connection, Some(interrupt));
         }
+    }
+
+    /// Returns the tables that one statement can use, if they are known.
+    pub(crate) fn footprint(&self, sql: &str) -> Option<Arc<Footprint>> {
+        let analyzer = self.analyzer.get_or_init(|| self.pool.catalog.analyzer(self).ok());
+        analyzer.as_ref()?.footprint(self, sql)
     }
 
     pub(crate) fn begin_scan(&self) -> Scan {

@@ -11,7 +11,7 @@ use std::{
     io,
     sync::{
         Mutex, PoisonError,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -19,7 +19,7 @@ use std::{
 use kontiki::storage::DiskSpace;
 use rusqlite::{Connection, ErrorCode, OpenFlags};
 
-use crate::{errors::to_io, files::location::DatabaseFile, is_low};
+use crate::{errors::to_io, files::location::DatabaseFile, is_low, views::Pool};
 
 /// The WAL is reused after this many pages, which are 16 MiB by default.
 const RESTART_PAGES: i64 = 4_096;
@@ -46,6 +46,8 @@ pub(crate) struct Wal {
     background: Mutex<Background>,
     /// The timeout with which the writer should restart the WAL, or 0.
     restart_timeout: AtomicU64,
+    /// Whether views have ever outlasted a restart.
+    has_met_views: AtomicBool,
 }
 
 struct Background {
@@ -56,6 +58,7 @@ struct Background {
 
 /// The result of a checkpoint, in pages from the start of the WAL.
 struct Checkpoint {
+    is_blocked: bool,
     length: i64,
     copied: i64,
 }
@@ -69,7 +72,12 @@ impl Wal {
         connection.busy_timeout(Duration::from_millis(VIEW_TIMEOUT)).map_err(to_io)?;
         let file = open_file(database, &connection)?;
         let background = Mutex::new(Background { connection, copied: 0 });
-        Ok(Self { file, background, restart_timeout: AtomicU64::new(0) })
+        Ok(Self {
+            file,
+            background,
+            restart_timeout: AtomicU64::new(0),
+            has_met_views: AtomicBool::new(false),
+        })
     }
 
     /// Makes all earlier commits durable. Each is in the WAL, or in a synced checkpoint.
@@ -101,19 +109,24 @@ impl Wal {
         if bytes < self.file_bytes()? { self.file.set_len(bytes) } else { Ok(()) }
     }
 
-    /// Views are created on the writer's thread, so the existing ones end while it waits here. One
-    /// that `is_scanning` the database would outlast the usual timeout.
-    pub(crate) fn after_commit(&self, writer: &Connection, is_scanning: bool) {
+    /// Waits for the existing `views` if the WAL is due for a restart. One that scans the database would
+    /// outlast the usual timeout.
+    pub(crate) fn after_commit(&self, writer: &Connection, views: &Pool) {
         let timeout = self.restart_timeout.swap(0, Relaxed);
-        if is_scanning && timeout < URGENT_VIEW_TIMEOUT {
+        let is_urgent = timeout == URGENT_VIEW_TIMEOUT;
+        if views.is_scanned() && !is_urgent {
             return;
         }
         if 0 < timeout && writer.busy_timeout(Duration::from_millis(timeout)).is_ok() {
+            // Views that keep starting can use up the timeout. Brief ones need not wait for the writer.
+            let _paused = (is_urgent || self.has_met_views.load(Relaxed)).then(|| views.pause());
             // The next commit truncates the file, which takes long if it frees much at once.
             let bytes = self.file.metadata().map_or(0, |file| file.len());
             let limit = bytes.saturating_sub(SHRINK_BYTES).max(SHRINK_BYTES);
             drop(writer.pragma_update(Some("main"), "journal_size_limit", limit.cast_signed()));
-            drop(checkpoint(writer, "RESTART")); // the background reports a lasting failure
+            // The background reports a lasting failure.
+            let is_blocked = checkpoint(writer, "RESTART").is_ok_and(|result| result.is_blocked);
+            self.has_met_views.fetch_or(is_blocked, Relaxed);
             drop(writer.busy_timeout(LOCK_TIMEOUT));
         }
     }
@@ -148,7 +161,7 @@ impl Background {
     fn catch_up(&mut self, is_urgent: bool) -> rusqlite::Result<u64> {
         let mut timeout = 0;
         for round in 0..ROUNDS_MAX {
-            let Checkpoint { length, copied } = checkpoint(&self.connection, "PASSIVE")?;
+            let Checkpoint { length, copied, .. } = checkpoint(&self.connection, "PASSIVE")?;
             let progress = copied - std::mem::replace(&mut self.copied, copied);
             // A long view, like that of a snapshot, holds the rest back. The writer must not wait.
             if length < RESTART_PAGES || (round == 0 && progress == 0 && copied < length) {
@@ -170,7 +183,7 @@ impl Background {
 
 fn checkpoint(connection: &Connection, mode: &str) -> rusqlite::Result<Checkpoint> {
     connection.query_one(&format!("PRAGMA main.wal_checkpoint({mode})"), [], |row| {
-        Ok(Checkpoint { length: row.get(1)?, copied: row.get(2)? })
+        Ok(Checkpoint { is_blocked: row.get(0)?, length: row.get(1)?, copied: row.get(2)? })
     })
 }
 

@@ -6,7 +6,7 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use kontiki::db::{RowChanges, Rows, Rules, SyncFn, space_to_keep};
+use kontiki::db::{RowChanges, Rows, Rules, SyncFn, ViewFn, space_to_keep};
 use rusqlite::{
     Connection, OpenFlags, config::DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, limits::Limit,
 };
@@ -248,7 +248,7 @@ impl Writer {
             }
             self.trusted(|db| store_rows(db, changes))?;
             self.execute(COMMIT)?;
-            guard.trusted(|| wal.after_commit(connection, self.views.is_scanned()));
+            guard.trusted(|| wal.after_commit(connection, &self.views));
             Ok(())
         });
         result.and(self.roll_back())
@@ -347,6 +347,11 @@ impl Writer {
 
     pub(crate) fn view(&self) -> io::Result<View> {
         self.views.view().map_err(to_io)
+    }
+
+    pub(crate) fn viewer(&self) -> ViewFn<View> {
+        let views = Arc::clone(&self.views);
+        Box::new(move || views.view().map_err(to_io))
     }
 
     /// Replaces the contents in one transaction. Returns `false` if the page sizes differ, which a

@@ -18,6 +18,9 @@ pub type SyncFn = Box<dyn FnMut() -> io::Result<()> + Send>;
 /// Checks the database's files. See [`Database::verifier`].
 pub type VerifyFn = Box<dyn FnOnce(&Interrupt) -> io::Result<()> + Send>;
 
+/// Opens a view of the latest commit. See [`Database::viewer`].
+pub type ViewFn<V> = Box<dyn Fn() -> io::Result<V> + Send + Sync>;
+
 /// Reads a database of another program. See [`Database::importer`].
 pub type ImportFn = Box<dyn FnOnce() -> io::Result<Box<dyn io::Read>> + Send>;
 
@@ -154,6 +157,40 @@ pub trait Database: Send + 'static {
         false
     }
 
+    /// Sets a savepoint before a command, and returns whether it has. Without one, an abort rolls back the
+    /// whole transaction, and its earlier commands run again.
+    ///
+    /// A node asks for savepoints only after recent aborts, so they must not affect any result.
+    ///
+    /// # Errors
+    ///
+    /// An error counts as a local failure of the command.
+    fn begin_savepoint(&self, tx: &Self::Transaction) -> io::Result<bool> {
+        let _ = tx;
+        Ok(false)
+    }
+
+    /// Removes the savepoint, and keeps the changes of its command.
+    ///
+    /// # Errors
+    ///
+    /// See [`begin_savepoint`](Self::begin_savepoint).
+    fn release_savepoint(&self, tx: &Self::Transaction) -> io::Result<()> {
+        let _ = tx;
+        Ok(())
+    }
+
+    /// Undoes an aborted command, and removes its savepoint. Returns `false` if the command may have had
+    /// effects that only a rollback of the transaction undoes.
+    ///
+    /// # Errors
+    ///
+    /// See [`begin_savepoint`](Self::begin_savepoint).
+    fn roll_back_savepoint(&self, tx: &Self::Transaction) -> io::Result<bool> {
+        let _ = tx;
+        Ok(false)
+    }
+
     /// Decides whether every node gets `error` for the same command. If in doubt, return
     /// [`ErrorClass::Node`].
     fn classify(error: Self::Error) -> ErrorClass;
@@ -199,6 +236,12 @@ pub trait Database: Send + 'static {
     ///
     /// Fails if the database is unreadable.
     fn view(&self) -> io::Result<Self::View>;
+
+    /// Returns a function that is like [`view`](Self::view), but runs on any thread, concurrently with
+    /// commits. It is dropped before an import. Without one, each query waits for the running command.
+    fn viewer(&self) -> Option<ViewFn<Self::View>> {
+        None
+    }
 
     /// Runs a query of the application. An adapter can give it a larger stack.
     fn read<T>(view: &Self::View, query: impl FnOnce(&Self::Reader) -> T) -> T {

@@ -14,7 +14,6 @@ use super::{
     export::{Export, Exporter},
     inspector::{Inspector, diagnose},
     migrations::{Migrations, Steps},
-    query_slots::Changes,
     rehearsal::AnyRehearser,
     rows::{State, Stored, outvoted_row, owner_row},
     snapshot,
@@ -58,8 +57,8 @@ pub struct Persistent<A, D> {
     pub(super) shared: Arc<Shared>,
     /// The running sum for [`StateHash::changes`].
     pub(super) outcomes: u64,
-    /// Wakes waiting queries.
-    pub(super) changes: Changes,
+    /// The number of batches, including the current one, whose commands get savepoints.
+    pub(super) savepoint_batches: u8,
     pub(super) membership: Membership,
     /// Set when the node stops.
     pub(super) interrupt: Interrupt,
@@ -156,7 +155,7 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
             versions,
             shared,
             outcomes: 0,
-            changes: Changes::new(),
+            savepoint_batches: 0,
             membership: Membership::default(),
             interrupt: Interrupt::default(),
             migration_timeout: MIGRATION_TIMEOUT,
@@ -300,6 +299,7 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
     pub fn with_manual_sync(mut self) -> Self {
         self.syncer.is_manual = true;
         self.inspector.is_inline = true;
+        self.shared.queries.threads.run_inline();
         self
     }
 
@@ -329,7 +329,7 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
             repair.on_verdict(verdict, can_keep).then(|| outvoted_row(repair.outvoted_by()))
         });
         let Some(row) = row else { return Ok(()) };
-        self.changes.announce(); // waiting queries must move to another node
+        self.shared.queries.reset(); // waiting queries must move to another node
         self.database.write(|_| Ok(Some(vec![row])))?;
         self.sync()
     }
@@ -337,6 +337,7 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
     fn import(&mut self, at: EntryId, from: &mut dyn io::Read) -> Result<(), DatabaseError> {
         let state = State { applied: at.index, ..snapshot::read_header::<D>(from)? };
         check_supported(state, self.release)?;
+        self.shared.queries.views.revoke();
         self.inspector.cancel();
         self.syncer.replace(None);
         // A sender whose disk was full may still have the row of a verdict that has ended.
@@ -365,7 +366,7 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
         self.versions.on_restore(at.index, state.version.max(FIRST_VERSION));
         self.shared.update(|coordinator| coordinator.on_restore(state));
         self.shared.status.send_modify(|_| {});
-        self.changes.announce();
+        self.shared.queries.reset();
         Ok(())
     }
 }
@@ -491,7 +492,7 @@ impl<A: Transactional<D>, D: Database> StateMachine for Persistent<A, D> {
         self.versions.on_members(at, membership);
         self.shared.update(|coordinator| coordinator.on_members(at.index, membership));
         self.membership = membership.clone();
-        self.changes.announce(); // the queries of a removed node must end
+        self.shared.queries.reset(); // the queries of a removed node must end
     }
 
     fn configure(mut builder: Builder<Self>) -> Builder<Self> {
@@ -509,6 +510,7 @@ impl<A: Transactional<D>, D: Database> StateMachine for Persistent<A, D> {
         builder.is_database = true;
         builder.reads_recovery_variables = true;
         builder.on_start = |raft| {
+            raft.shared().queries.threads.on_start();
             let silent = raft.parts.silent_learners.clone();
             tokio::spawn(task::run(raft.downgrade(), raft.shared(), raft.identity(), silent));
         };

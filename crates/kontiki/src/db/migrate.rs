@@ -115,6 +115,8 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
     /// Commits the migrations that lead to `state`.
     pub(super) fn migrate_to(&mut self, at: EntryId, state: State, basis: Basis) -> io::Result<()> {
         check_supported(state, self.release)?;
+        // A query must know the version of its view.
+        self.shared.queries.views.revoke();
         self.database.set_rules(state.rules);
         self.database.write(|tx| {
             self.run_migrations(tx, at, state, basis, &self.interrupt)?;
@@ -124,6 +126,7 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
         let has_migrated = self.state.version < state.version;
         if has_migrated {
             self.shared.update(|coordinator| coordinator.comparisons.request(Scope::Schema));
+            self.shared.queries.reset();
         }
         self.versions.on_raise(at.index, state.version);
         self.on_commit(state, has_migrated)

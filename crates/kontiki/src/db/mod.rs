@@ -28,7 +28,6 @@ mod machine;
 mod migrate;
 mod migrations;
 mod query;
-mod query_slots;
 mod rehearsal;
 mod retry;
 mod rows;
@@ -38,11 +37,11 @@ mod status;
 mod syncer;
 mod vacuum;
 
-use std::{task::Poll, time::Duration};
+use std::{collections::BTreeSet, task::Poll, time::Duration};
 
 pub use abort::{Abort, OtherError};
 pub use adapter::{
-    Database, ErrorClass, ExportFn, ImportFn, RowChanges, Rows, Step, SyncFn, VerifyFn,
+    Database, ErrorClass, ExportFn, ImportFn, RowChanges, Rows, Step, SyncFn, VerifyFn, ViewFn,
 };
 pub use admin::MaintenanceError;
 pub use digest::Digest;
@@ -66,6 +65,9 @@ pub use crate::{
         migration_failure::MigrationFailure, rules::Rules, version_status::VersionStatus,
     },
 };
+
+/// The names of tables, or of any other parts of a database. See [`Transactional::tables_read`].
+pub type Tables = BTreeSet<String>;
 
 /// An application that keeps its state in a database of type `D`.
 ///
@@ -124,6 +126,38 @@ pub trait Transactional<D: Database>: Protocol {
         query: &Self::Query,
         version: u32,
     ) -> Result<Poll<Self::Answer>, Abort<D::Error>>;
+
+    /// Returns the tables on which the result of `query` depends. It is called after [`Poll::Pending`],
+    /// with the same view. The query then runs again only after a command that has
+    /// [written](Self::tables_written) one of them, a migration or a snapshot.
+    ///
+    /// The default returns `None`, so the query runs again after every command.
+    fn tables_read(view: &D::View, query: &Self::Query) -> Option<Tables> {
+        let _ = (view, query);
+        None
+    }
+
+    /// Returns all tables that `command` may have changed, or `None` if they are unknown. While queries
+    /// wait for [some tables](Self::tables_read), it is called with a view of the command's commit. No
+    /// commands are applied meanwhile.
+    fn tables_written(view: &D::View, command: &Self::Command) -> Option<Tables> {
+        let _ = (view, command);
+        None
+    }
+
+    /// Returns a key if concurrent callers of `query` may share its runs. Queries with the same key must
+    /// be equal. Also implement [`tables_read`](Self::tables_read) and [`copy_answer`](Self::copy_answer).
+    fn sharing_key(query: &Self::Query) -> Option<Vec<u8>> {
+        let _ = query;
+        None
+    }
+
+    /// Copies an answer for another caller with the same [key](Self::sharing_key). After `None`, that
+    /// caller runs the query itself.
+    fn copy_answer(answer: &Self::Answer) -> Option<Self::Answer> {
+        let _ = answer;
+        None
+    }
 
     /// Returns whether `command` does not enlarge the database, as with a deletion. These commands
     /// are accepted when the disk is almost full, so that the application can free space.

@@ -120,6 +120,8 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
     }
 
     fn maintain<T>(&self, work: impl FnOnce(&D) -> io::Result<T>) -> Result<T, VacuumError> {
+        // New views would keep the space in use.
+        self.shared.queries.views.revoke();
         catch_engine_panic(|| work(&self.database)).map_err(|error| {
             if error.kind() == io::ErrorKind::StorageFull {
                 return VacuumError::NoSpace(error.to_string());

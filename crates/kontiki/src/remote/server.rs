@@ -77,7 +77,7 @@ impl<A: Transactional<D>, D: Database> Raft<Persistent<A, D>> {
     ///
     /// If the future is dropped, the command is applied at most once and can be retried. A query is
     /// interrupted, so drop the future when the client disconnects. Otherwise, a query runs for at most
-    /// ten minutes, or for 30 seconds if all slots are in use.
+    /// ten minutes, or for 30 seconds if all query threads are busy.
     pub async fn serve(&self, request: RequestOf<A>) -> ResponseOf<A> {
         self.serve_with(request, |query, deadline| self.poll_view(query, deadline)).await
     }

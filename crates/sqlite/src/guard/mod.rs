@@ -8,6 +8,7 @@ pub(crate) mod foreign_keys;
 mod full_text;
 pub(crate) mod functions;
 mod legacy;
+mod savepoints;
 mod state;
 
 use std::{

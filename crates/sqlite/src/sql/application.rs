@@ -4,20 +4,25 @@ use std::{
     fmt,
     hash::{DefaultHasher, Hash as _, Hasher as _},
     marker::PhantomData,
+    sync::Arc,
     task::Poll,
 };
 
 use kontiki::{
     Context,
-    db::{Protocol, Rules, Transactional},
+    db::{Protocol, Tables, Transactional},
 };
 use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Extension, Output, Statement, Value, checks, legacy, statement::Budget, transaction::Recording,
+    Extension, Output, Statement, Value,
+    batch::{Repetition, Runner},
+    checks,
+    statement::Budget,
+    transaction::Recording,
 };
-use crate::{Abort, Sqlite, describe, legacy::Quirk};
+use crate::{Abort, Sqlite, View, describe, footprint::Footprint, legacy::Quirk};
 
 /// The [`Protocol`] of a [`Db`](crate::Db) whose commands and queries in Rust are `E`.
 ///
@@ -58,6 +63,9 @@ pub enum SqlCommand<C> {
     /// Only [`Db::transaction`](crate::Db::transaction) proposes this.
     #[doc(hidden)]
     Transaction(Recording),
+    /// Only [`Db::execute_many`](crate::Db::execute_many) proposes this.
+    #[doc(hidden)]
+    Repetition(Repetition),
 }
 
 /// The response to a [`SqlCommand`].
@@ -90,6 +98,9 @@ pub enum SqlQuery<Q> {
         /// The tag of an earlier answer. The query waits until its result differs.
         #[serde(default)]
         unless: Option<String>,
+        /// Whether a local caller needs no tag, which takes long for a large result.
+        #[serde(skip)]
+        skips_tag: bool,
     },
     /// A query in Rust.
     Rust(Q),
@@ -127,6 +138,7 @@ impl<E: Extension> Protocol for Sql<E> {
     fn version_of(command: &Self::Command) -> u32 {
         1.max(match command {
             SqlCommand::Sql { version, .. } => *version,
+            SqlCommand::Repetition(repetition) => repetition.version,
             SqlCommand::Rust(command) => E::version_of(command),
             SqlCommand::Transaction(_) => 0,
         })
@@ -140,13 +152,7 @@ impl<E: Extension> Protocol for Sql<E> {
     }
 
     fn describe(command: &Self::Command) -> Option<String> {
-        match command {
-            SqlCommand::Sql { statements, .. } => Some(describe::statements(statements.iter())),
-            SqlCommand::Transaction(recording) => {
-                Some(describe::statements(recording.statements()))
-            }
-            SqlCommand::Rust(_) => None,
-        }
+        Some(describe::statements(command.statements()?.into_iter()))
     }
 }
 
@@ -161,19 +167,20 @@ impl<E: Extension> Transactional<Sqlite> for Sql<E> {
         command: Self::Command,
         context: &Context,
     ) -> Result<Self::Response, Abort<Self::Response>> {
+        let rules = context.database_rules();
+        let runner = Runner::new(tx, rules, |statement, budget| {
+            if Quirk::QuotedStrings.is_in(rules) {
+                statement.run(tx, budget)
+            } else {
+                statement.run_strictly(tx, budget)
+            }
+        });
         match command {
             SqlCommand::Sql { statements, .. } => {
-                let rules = context.database_rules();
-                let run = if Quirk::QuotedStrings.is_in(rules) {
-                    Statement::run
-                } else {
-                    Statement::run_strictly
-                };
-                let outputs =
-                    run_batch::<rusqlite::Error>(tx, &statements, rules, |statement, budget| {
-                        run(statement, tx, budget)
-                    });
-                Ok(SqlResponse::Sql(outputs?))
+                Ok(SqlResponse::Sql(runner.run_batch(&statements)?))
+            }
+            SqlCommand::Repetition(repetition) => {
+                Ok(SqlResponse::Sql(runner.run_repetition(&repetition)?))
             }
             SqlCommand::Transaction(recording) if recording.replay(tx, context)? => {
                 Ok(SqlResponse::Sql(Vec::new()))
@@ -189,13 +196,13 @@ impl<E: Extension> Transactional<Sqlite> for Sql<E> {
 
     fn query(db: &Connection, query: &Self::Query, _: u32) -> Result<Poll<Self::Answer>, Abort> {
         match query {
-            SqlQuery::Sql { statement, unless, .. } => {
+            SqlQuery::Sql { statement, unless, skips_tag, .. } => {
                 checks::check_statement(statement).map_err(Abort::Invalid)?;
                 let mut budget = Budget::QUERY;
                 let output = statement.run_strictly(db, &mut budget);
                 let Output { columns, rows, .. } =
                     output.map_err(|error| statement.abort(db, error))?;
-                let tag = tag(&columns, &rows);
+                let tag = if *skips_tag { String::new() } else { tag(&columns, &rows) };
                 if unless.as_ref() == Some(&tag) {
                     return Ok(Poll::Pending);
                 }
@@ -205,9 +212,36 @@ impl<E: Extension> Transactional<Sqlite> for Sql<E> {
         }
     }
 
+    fn tables_read(view: &View, query: &Self::Query) -> Option<Tables> {
+        let SqlQuery::Sql { statement, .. } = query else { return None };
+        footprint(view, statement)?.reads.clone()
+    }
+
+    /// A command in Rust can write without a statement, as through a blob's handle.
+    fn tables_written(view: &View, command: &Self::Command) -> Option<Tables> {
+        let mut statements = command.statements()?;
+        statements.dedup_by(|next, first| next.sql == first.sql);
+        let mut tables = Tables::new();
+        for statement in statements {
+            tables.extend(footprint(view, statement)?.writes.clone()?);
+        }
+        Some(tables)
+    }
+
+    fn sharing_key(query: &Self::Query) -> Option<Vec<u8>> {
+        let SqlQuery::Sql { statement, unless: Some(tag), .. } = query else { return None };
+        serde_json::to_vec(&(statement, tag)).ok()
+    }
+
+    fn copy_answer(answer: &Self::Answer) -> Option<Self::Answer> {
+        let SqlAnswer::Sql { columns, rows, tag } = answer else { return None };
+        Some(SqlAnswer::Sql { columns: columns.clone(), rows: rows.clone(), tag: tag.clone() })
+    }
+
     fn needs_no_space(command: &Self::Command) -> bool {
         match command {
             SqlCommand::Sql { statements, .. } => statements.iter().all(Statement::is_deletion),
+            SqlCommand::Repetition(repetition) => repetition.statement.is_deletion(),
             SqlCommand::Transaction(recording) => {
                 recording.statements().all(|it| it.starts_with(&["select", "delete"]))
             }
@@ -221,30 +255,29 @@ impl<E: Extension> Transactional<Sqlite> for Sql<E> {
             SqlCommand::Transaction(_) => {
                 Err("only `Db::transaction` on a node can run a transaction".to_owned())
             }
-            SqlCommand::Rust(_) => Ok(()),
+            SqlCommand::Repetition(repetition) if !repetition.is_allowed => {
+                Err("only `Db::execute_many` on a node can repeat a statement; use a batch"
+                    .to_owned())
+            }
+            SqlCommand::Repetition(_) | SqlCommand::Rust(_) => Ok(()),
         }
     }
 }
 
-/// Checks each statement as `rules` require, and passes it to `run`.
-pub(super) fn run_batch<E: From<rusqlite::Error>>(
-    tx: &Connection,
-    statements: &[Statement],
-    rules: Rules,
-    run: impl Fn(&Statement, &mut Budget) -> Result<Output, E>,
-) -> Result<Vec<Output>, E> {
-    let checks_words = Quirk::WordCheck.is_in(rules);
-    if checks_words {
-        statements.iter().try_for_each(legacy::check_words)?;
-    }
-    let mut budget = Budget::COMMAND;
-    let outputs = statements.iter().map(|statement| {
-        if !checks_words {
-            statement.check_replicable(tx)?;
+impl<C> SqlCommand<C> {
+    /// Returns each statement once or more, unless it is a command in Rust.
+    fn statements(&self) -> Option<Vec<&Statement>> {
+        match self {
+            Self::Sql { statements, .. } => Some(statements.iter().collect()),
+            Self::Repetition(repetition) => Some(vec![&repetition.statement]),
+            Self::Transaction(recording) => Some(recording.statements().collect()),
+            Self::Rust(_) => None,
         }
-        run(statement, &mut budget)
-    });
-    outputs.collect()
+    }
+}
+
+fn footprint(view: &View, statement: &Statement) -> Option<Arc<Footprint>> {
+    statement.keeps_schema().then(|| view.footprint(statement.text()))?
 }
 
 fn tag(columns: &[String], rows: &[Vec<Value>]) -> String {

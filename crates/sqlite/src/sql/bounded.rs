@@ -26,7 +26,7 @@ pub(super) fn parameters<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Value
 
 pub(super) fn statements<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Statement>, D::Error> {
     let mut size = BatchSize::default();
-    list(from, |statement| size.add(statement))
+    list(from, |statement: &Statement| size.add(statement.params.len()))
 }
 
 /// Decodes the statements of a transaction, each with its result. A node refuses those of a client, but
@@ -35,7 +35,7 @@ pub(super) fn steps<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
     from: D,
 ) -> Result<Vec<(Statement, T)>, D::Error> {
     let mut size = BatchSize::default();
-    list(from, |(statement, _)| size.add(statement))
+    list(from, |(statement, _): &(Statement, T)| size.add(statement.params.len()))
 }
 
 /// Passes each element to `admit`, unless it comes from the log.

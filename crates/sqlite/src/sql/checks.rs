@@ -17,8 +17,8 @@ const BATCH_PARAMETERS_MAX: usize = 1 << 20;
 /// SQLite needs up to about 120 bytes to compile each token. The most parameters need about 130,000.
 const TOKENS_MAX: usize = 500_000;
 
-/// Bounds the memory of a transaction until the size of its entry is checked.
-const TRANSACTION_BYTES_MAX: usize = 64 << 20;
+/// Bounds the memory of a transaction or a repetition until the size of its entry is checked.
+const UNENCODED_BYTES_MAX: usize = 64 << 20;
 
 /// Counts the parts of a batch.
 #[derive(Default)]
@@ -28,10 +28,10 @@ pub(super) struct BatchSize {
 }
 
 impl BatchSize {
-    /// Fails if `statement` makes the batch too large.
-    pub(super) fn add(&mut self, statement: &Statement) -> Result<(), String> {
+    /// Fails if one more statement with this many `parameters` makes the batch too large.
+    pub(super) fn add(&mut self, parameters: usize) -> Result<(), String> {
         self.statements += 1;
-        self.parameters += statement.params.len();
+        self.parameters += parameters;
         if STATEMENTS_MAX < self.statements {
             return Err(format!(
                 "a batch can have at most {STATEMENTS_MAX} statements; split it, or insert several rows with each"
@@ -48,7 +48,7 @@ impl BatchSize {
 
 pub(super) fn check_batch(statements: &[Statement]) -> Result<(), String> {
     let mut size = BatchSize::default();
-    statements.iter().try_for_each(|statement| size.add(statement))?;
+    statements.iter().try_for_each(|statement| size.add(statement.params.len()))?;
     statements.iter().try_for_each(check_statement)
 }
 
@@ -76,10 +76,18 @@ pub(super) fn check_parameter_count(count: usize) -> Result<(), String> {
 
 /// Bounds the memory of a transaction that has run `count` statements with `bytes` so far.
 pub(super) fn check_transaction(count: usize, bytes: usize) -> Result<(), String> {
-    if STATEMENTS_MAX < count || TRANSACTION_BYTES_MAX < bytes {
+    if STATEMENTS_MAX < count || UNENCODED_BYTES_MAX < bytes {
         return Err(format!(
             "a transaction can have at most {STATEMENTS_MAX} statements, and must fit in one log entry; split it"
         ));
+    }
+    Ok(())
+}
+
+/// Bounds the memory of a statement whose repetitions have `bytes` of text in total.
+pub(super) fn check_repeated_text(bytes: usize) -> Result<(), String> {
+    if UNENCODED_BYTES_MAX < bytes {
+        return Err("the statement is too long for this many rows; pass fewer at once".to_owned());
     }
     Ok(())
 }

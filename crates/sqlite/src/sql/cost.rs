@@ -3,9 +3,10 @@
 //! Such a program has no loop over a table, and runs no trigger, cascade, virtual table or code of the
 //! application. An opcode that is not listed here proves nothing, so a new release of SQLite is safe.
 
-use rusqlite::{Connection, Row};
+use rusqlite::Connection;
 
 use super::Statement;
+use crate::bytecode::{Instruction, program};
 
 /// Each of these handles one value, row or index entry.
 const SIMPLE_OPCODES: &str = "Add AddImm Affinity And BitAnd BitNot BitOr Blob Cast Close Copy \
@@ -40,19 +41,13 @@ impl Cost {
         }
         let sequences = "SELECT max(rootpage) FROM sqlite_schema WHERE name = 'sqlite_sequence'";
         let sequences: Option<i64> = db.query_one(sequences, [], |row| row.get(0))?;
-        let mut explain = db.prepare(&format!("EXPLAIN {}", statement.text()))?;
-        let step = |row: &Row<'_>| {
-            let operand = row.get_ref("p4")?.as_str().unwrap_or_default().to_owned();
-            Ok((row.get("opcode")?, row.get("p1")?, row.get("p2")?, operand))
-        };
-        let program: Vec<(String, i64, i64, String)> =
-            explain.raw_query().mapped(step).collect::<rusqlite::Result<_>>()?;
+        let program = program(db, statement.text())?;
         let mut cost = Self::Parameters;
         // The cursors on the rows that a RETURNING clause has collected, and on `sqlite_sequence`. The
         // end of a program runs first, and opens the former.
-        let collectors = program.iter().filter(|(opcode, ..)| opcode == "OpenEphemeral");
-        let mut short: Vec<i64> = collectors.map(|(_, cursor, ..)| *cursor).collect();
-        for (opcode, cursor, page, operand) in program {
+        let collectors = program.iter().filter(|step| step.opcode == "OpenEphemeral");
+        let mut short: Vec<i64> = collectors.map(|step| step.p1).collect();
+        for Instruction { opcode, p1: cursor, p2: page, p4: operand, .. } in program {
             let is_known = match &*opcode {
                 "OpenEphemeral" => operand.is_empty(),
                 "OpenRead" | "OpenWrite" => {

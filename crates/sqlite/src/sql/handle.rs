@@ -11,7 +11,9 @@ use serde::de::DeserializeOwned;
 
 use super::{
     Batch, CommandOf, DecodeError, Error, Extension, Link, Local, Output, Params, QueryOf, Remote,
-    Sql, SqlAnswer, SqlCommand, SqlQuery, SqlResponse, Statement, checks, fields,
+    Sql, SqlAnswer, SqlCommand, SqlQuery, SqlResponse, Statement,
+    batch::{Repetition, merge},
+    checks, fields,
 };
 use crate::{ExportError, Sqlite};
 
@@ -63,10 +65,26 @@ impl<E: Extension, L: Link<E>> Db<E, L> {
     pub async fn batch(&self, batch: Batch) -> Result<Vec<Output>, Error> {
         let statements = batch.0.into_iter().collect::<Result<Vec<_>, _>>()?;
         checks::check_batch(&statements).map_err(Error::Aborted)?;
-        match self.link.execute(SqlCommand::Sql { statements, version: self.version }).await? {
-            SqlResponse::Sql(outputs) => Ok(outputs),
-            _ => Err(Error::Unexpected),
-        }
+        self.apply(SqlCommand::Sql { statements, version: self.version }).await
+    }
+
+    /// Like a [`batch`](Self::batch) that repeats one statement for each row of parameters, but faster. The
+    /// result has the sum of the changes, and all returned rows. Without rows, it does nothing.
+    ///
+    /// On a node whose cluster has [`Rules::FOURTH`](kontiki::db::Rules::FOURTH), the text is logged once.
+    /// Otherwise, and from a remote client, each row's copy of it counts toward the size of the entry.
+    ///
+    /// # Errors
+    ///
+    /// If one row is aborted, none has any effect.
+    #[doc(alias("executemany", "bulk_insert"))]
+    pub fn execute_many(
+        &self,
+        sql: &str,
+        rows: impl IntoIterator<Item = impl Params>,
+    ) -> impl Future<Output = Result<Output, Error>> {
+        // The future must not hold the iterator, which may not be `Send`.
+        self.repeat(Repetition::new(sql, rows, self.version))
     }
 
     /// Runs a linearizable query, which sees every write that was acknowledged before this call. The rows
@@ -149,15 +167,36 @@ impl<E: Extension, L: Link<E>> Db<E, L> {
         Self { version, ..self.clone() }
     }
 
-    /// Returns the decoded result, and its tag.
+    async fn repeat(&self, repetition: Result<Repetition, Error>) -> Result<Output, Error> {
+        let repetition = repetition?;
+        let command = match repetition.count {
+            0 => return Ok(Output::default()),
+            _ if self.link.allows_repetitions() => {
+                SqlCommand::Repetition(Repetition { is_allowed: true, ..repetition })
+            }
+            _ => SqlCommand::Sql { statements: repetition.to_statements(), version: self.version },
+        };
+        self.apply(command).await.map(merge)
+    }
+
+    async fn apply(&self, command: SqlCommand<E::Command>) -> Result<Vec<Output>, Error> {
+        match self.link.execute(command).await? {
+            SqlResponse::Sql(outputs) => Ok(outputs),
+            _ => Err(Error::Unexpected),
+        }
+    }
+
+    /// Returns the decoded result, and its tag if it is for a `watch`.
     async fn select<R: DeserializeOwned, T>(
         &self,
         statement: Statement,
-        unless: Option<String>,
+        watch: Option<&Watch<E, L>>,
         decode: fn(&Output) -> Result<T, Error>,
     ) -> Result<(Result<T, Error>, String), Error> {
+        let unless = watch.and_then(|watch| watch.tag.clone());
+        let skips_tag = watch.is_none();
         let run = async |statement, unless| {
-            let query = SqlQuery::Sql { statement, version: self.version, unless };
+            let query = SqlQuery::Sql { statement, version: self.version, unless, skips_tag };
             output_of(self.link.query(query).await?)
         };
         let repeated = statement.sql.contains('*').then(|| statement.clone());
@@ -193,9 +232,8 @@ impl<E: Extension> Db<E> {
         params: impl Params,
     ) -> Result<Vec<T>, Error> {
         let statement = Statement::new(sql, &params)?;
-        let answer =
-            self.raft().query_stale(SqlQuery::Sql { statement, version: 0, unless: None }).await?;
-        output_of(answer)?.0.all()
+        let query = SqlQuery::Sql { statement, version: 0, unless: None, skips_tag: true };
+        output_of(self.raft().query_stale(query).await?)?.0.all()
     }
 
     /// Writes an ordinary SQLite file, and returns the number of its migrations. See [`export`](crate::export).
@@ -281,7 +319,12 @@ pub struct Watch<E = (), L = Local<E>> {
 
 impl<E: Extension, L: Link<E>> Watch<E, L> {
     /// Returns the current rows at the first call. Later calls wait until they differ, and can skip
-    /// intermediate results. The query runs again after every write meanwhile, so keep it cheap.
+    /// intermediate results.
+    ///
+    /// Meanwhile, the query runs again after each write to one of its tables, once for all equal watches on
+    /// a node. A command in Rust counts as a write to every table. A query runs after every write if it
+    /// uses a virtual table such as a full-text index, a date function, randomness, or a function that is
+    /// not built into SQLite.
     ///
     /// # Errors
     ///
@@ -292,7 +335,7 @@ impl<E: Extension, L: Link<E>> Watch<E, L> {
     /// This method is cancel safe.
     pub async fn next<T: DeserializeOwned>(&mut self) -> Result<Vec<T>, Error> {
         let (rows, tag) =
-            self.db.select::<T, _>(self.statement.clone(), self.tag.clone(), Output::all).await?;
+            self.db.select::<T, _>(self.statement.clone(), Some(self), Output::all).await?;
         self.tag = Some(tag);
         rows
     }

@@ -4,7 +4,7 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use kontiki::{
     Raft,
-    db::Persistent,
+    db::{Persistent, Rules},
     remote::{Client, Connection},
 };
 
@@ -31,6 +31,11 @@ pub trait Requests<E: Extension> {
 
     /// Whether a migration that is known to be pending may add a column of this name.
     fn expects_column(&self, _name: &str) -> bool {
+        false
+    }
+
+    /// Whether the cluster is known to have rules under which a statement can be logged once for many rows.
+    fn allows_repetitions(&self) -> bool {
         false
     }
 }
@@ -71,6 +76,10 @@ impl<E: Extension> Requests<E> for Local<E> {
 
     fn expects_column(&self, name: &str) -> bool {
         self.transactions.scripts.may_add(self.raft.database_status().version, name)
+    }
+
+    fn allows_repetitions(&self) -> bool {
+        Rules::FOURTH <= self.raft.database_status().rules
     }
 }
 

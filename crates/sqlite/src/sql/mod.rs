@@ -4,6 +4,7 @@
 //! queries in Rust. See [`extension!`](crate::extension).
 
 mod application;
+mod batch;
 mod bounded;
 mod builder;
 mod checks;

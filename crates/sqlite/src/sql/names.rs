@@ -103,7 +103,7 @@ impl Statement {
         Self { sql, params: self.params.clone() }
     }
 
-    fn in_backticks(&self) -> Option<String> {
+    pub(super) fn in_backticks(&self) -> Option<String> {
         in_backticks(self.text())
     }
 

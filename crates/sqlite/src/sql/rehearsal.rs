@@ -2,6 +2,7 @@
 
 use std::{
     collections::HashMap,
+    slice,
     sync::{
         Mutex, PoisonError, RwLock,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -17,7 +18,9 @@ use rusqlite::Connection;
 use tokio::time::Instant;
 
 use super::{
-    Extension, Output, Sql, SqlCommand, SqlResponse, Statement, application::run_batch, cost::Cost,
+    Extension, Sql, SqlCommand, SqlResponse, Statement,
+    batch::{Repetition, Runner},
+    cost::Cost,
     transaction::Contention,
 };
 use crate::{Abort, Sqlite, legacy::Quirk, lock};
@@ -57,13 +60,14 @@ impl Rehearsals {
         }
     }
 
-    fn is_small(&self, statements: &[Statement]) -> bool {
+    /// Takes each statement with the number of its runs.
+    fn is_small<'a>(&self, statements: impl IntoIterator<Item = (&'a Statement, usize)>) -> bool {
         let costs = self.costs.read().unwrap_or_else(PoisonError::into_inner);
         let (mut rows, mut bytes) = (0, 0);
-        for statement in statements {
+        for (statement, count) in statements {
             match costs.get(&statement.sql) {
                 Some(Cost::Parameters) => {}
-                Some(Cost::Row) => rows += 1,
+                Some(Cost::Row) => rows += count,
                 Some(Cost::Unknown) | None => return false,
             }
             bytes += statement.parameter_bytes();
@@ -71,19 +75,12 @@ impl Rehearsals {
         rows <= ROWS_MAX && bytes <= PARAMETER_BYTES_MAX
     }
 
-    fn run_statements(
-        &self,
-        tx: &Connection,
-        statements: &[Statement],
-        rules: Rules,
-    ) -> Result<Vec<Output>, Abort> {
-        let outputs =
-            run_batch(tx, statements, rules, |statement, budget| statement.rehearse(tx, budget))?;
+    /// Call this after all `statements` of a command have passed.
+    fn on_passed(&self, tx: &Connection, statements: &[Statement], rules: Rules) {
         // Earlier rules do not report a change of the schema, and the batch's own is not committed.
         if !Quirk::UnsettledSchema.is_in(rules) && statements.iter().all(Statement::keeps_schema) {
             statements.iter().for_each(|statement| self.learn(tx, statement));
         }
-        Ok(outputs)
     }
 
     fn learn(&self, tx: &Connection, statement: &Statement) {
@@ -102,10 +99,16 @@ impl Rehearsals {
 
 impl<E: Extension> Rehearser<Sql<E>, Sqlite> for Rehearsals {
     fn timeout(&self, command: &SqlCommand<E::Command>) -> Option<Duration> {
-        match command {
-            SqlCommand::Sql { statements, .. } if self.is_small(statements) => None,
-            _ => Some(self.timeout),
-        }
+        let is_small = match command {
+            SqlCommand::Sql { statements, .. } => {
+                self.is_small(statements.iter().map(|statement| (statement, 1)))
+            }
+            SqlCommand::Repetition(Repetition { statement, count, .. }) => {
+                self.is_small([(statement, *count)])
+            }
+            SqlCommand::Rust(_) | SqlCommand::Transaction(_) => false,
+        };
+        (!is_small).then_some(self.timeout)
     }
 
     fn run(
@@ -115,11 +118,20 @@ impl<E: Extension> Rehearser<Sql<E>, Sqlite> for Rehearsals {
         context: &Context,
     ) -> Result<SqlResponse<E::Response>, Abort<SqlResponse<E::Response>>> {
         let before = tx.total_changes();
+        let rules = context.database_rules();
+        let runner = Runner::new(tx, rules, |statement, budget| statement.rehearse(tx, budget));
+        let respond = |statements: &[Statement], outputs: Result<_, Abort>| {
+            let outputs = outputs.map_err(|abort| abort.map(|never| match never {}))?;
+            self.on_passed(tx, statements, rules);
+            Ok(SqlResponse::Sql(outputs))
+        };
         let response = match command {
-            SqlCommand::Sql { statements, .. } => self
-                .run_statements(tx, &statements, context.database_rules())
-                .map(SqlResponse::Sql)
-                .map_err(|abort| abort.map(|never| match never {})),
+            SqlCommand::Sql { statements, .. } => {
+                respond(&statements, runner.run_batch(&statements))
+            }
+            SqlCommand::Repetition(repetition) => {
+                respond(slice::from_ref(&repetition.statement), runner.run_repetition(&repetition))
+            }
             command => Sql::<E>::apply(tx, command, context),
         };
         self.changes.store(tx.total_changes().wrapping_sub(before), Relaxed);

@@ -9,7 +9,7 @@ use super::{Error, Value, decode::decode};
 use crate::{
     MIGRATIONS,
     errors::{is_deterministic, rejection},
-    tokens::{replaced, tokens, unquoted, whole_tokens},
+    tokens::{lazy_tokens, replaced, unquoted, whole_tokens},
 };
 
 /// Longer statements are rarely repeated, and would fill the cache.
@@ -125,8 +125,13 @@ impl Statement {
     }
 
     pub(super) fn starts_with(&self, verbs: &[&str]) -> bool {
-        let is_verb = |token: &&str| verbs.iter().any(|verb| verb.eq_ignore_ascii_case(token));
-        tokens(self.text()).first().is_some_and(is_verb)
+        let is_verb = |token: &str| verbs.iter().any(|verb| verb.eq_ignore_ascii_case(token));
+        lazy_tokens(self.text()).next().is_some_and(is_verb)
+    }
+
+    /// Whether its checks cannot fail directly after it has run.
+    pub(super) fn is_repeatable(&self) -> bool {
+        self.keeps_schema() && !self.sql.to_ascii_lowercase().contains("last_insert_rowid")
     }
 
     /// Rejects what only a query may do, just before the statement runs. Old entries depend on these rules.
@@ -195,52 +200,68 @@ impl Statement {
         budget: &mut Budget,
     ) -> rusqlite::Result<Output> {
         self.check_single(db)?;
-        let total_before = db.total_changes();
-        // The library's own statements are cached under this marker, and are not authorized again.
-        let mut output = if CACHED_BYTES_MAX < self.sql.len() || self.sql.contains("/* kontiki */")
-        {
-            self.collect(&mut db.prepare(sql)?, budget)?
-        } else {
-            self.collect(&mut *db.prepare_cached(sql)?, budget)?
-        };
-        // Otherwise, the count is still that of an earlier statement.
-        if db.total_changes() != total_before
-            && self.starts_with(&["insert", "replace", "update", "delete", "with"])
-        {
-            output.changes = db.changes();
-        }
-        output.last_insert_rowid = db.last_insert_rowid();
-        Ok(output)
+        self.prepare(sql, db, |prepared| prepared.run(&self.params, budget))
     }
 
-    fn collect(
+    /// Compiles `sql` as in [`run_as`](Self::run_as), and passes it to `work`.
+    pub(super) fn prepare<T>(
         &self,
-        prepared: &mut rusqlite::Statement<'_>,
+        sql: &str,
+        db: &Connection,
+        work: impl FnOnce(&mut Prepared<'_, '_>) -> rusqlite::Result<T>,
+    ) -> rusqlite::Result<T> {
+        let may_write = self.starts_with(&["insert", "replace", "update", "delete", "with"]);
+        // The library's own statements are cached under this marker, and are not authorized again.
+        if CACHED_BYTES_MAX < self.sql.len() || self.sql.contains("/* kontiki */") {
+            work(&mut Prepared { db, statement: &mut db.prepare(sql)?, may_write })
+        } else {
+            work(&mut Prepared { db, statement: &mut *db.prepare_cached(sql)?, may_write })
+        }
+    }
+}
+
+/// A compiled statement that has passed its checks.
+pub(super) struct Prepared<'a, 'db> {
+    db: &'db Connection,
+    statement: &'a mut rusqlite::Statement<'db>,
+    may_write: bool,
+}
+
+impl Prepared<'_, '_> {
+    pub(super) fn run(
+        &mut self,
+        params: &[Value],
         budget: &mut Budget,
     ) -> rusqlite::Result<Output> {
+        let total_before = self.db.total_changes();
         let mut output = Output::default();
         budget.spend(0)?;
-        let mut rows = prepared.query(params_from_iter(
-            self.params.iter().cloned().map(rusqlite::types::Value::from),
-        ))?;
+        let mut rows = self.statement.query(params_from_iter(params.iter().map(Value::as_sql)))?;
         while let Some(row) = rows.next()? {
-            let values = (0..row.as_ref().column_count()).map(|at| {
+            let count = row.as_ref().column_count();
+            let mut values = Vec::with_capacity(count);
+            for at in 0..count {
                 let value = row.get_ref(at)?;
                 budget.spend(match value {
                     ValueRef::Text(bytes) | ValueRef::Blob(bytes) => bytes.len(),
                     _ => 0,
                 })?;
-                Ok(Value::of(value))
-            });
-            output.rows.push(values.collect::<rusqlite::Result<_>>()?);
+                values.push(Value::of(value));
+            }
+            output.rows.push(values);
         }
         drop(rows);
         // A cached statement learns about a new schema only when it runs.
-        for at in 0..prepared.column_count() {
-            let name = prepared.column_name(at)?;
+        for at in 0..self.statement.column_count() {
+            let name = self.statement.column_name(at)?;
             budget.spend(name.len())?;
             output.columns.push(name.to_owned());
         }
+        // Otherwise, the count is still that of an earlier statement.
+        if self.may_write && self.db.total_changes() != total_before {
+            output.changes = self.db.changes();
+        }
+        output.last_insert_rowid = self.db.last_insert_rowid();
         Ok(output)
     }
 }
@@ -320,7 +341,11 @@ impl Output {
     ///
     /// Fails if a row does not match `T`. That does not undo the statement.
     pub fn all<T: DeserializeOwned>(&self) -> Result<Vec<T>, Error> {
-        self.rows.iter().map(|row| Ok(decode(&self.columns, row)?)).collect()
+        let mut decoded = Vec::with_capacity(self.rows.len());
+        for row in &self.rows {
+            decoded.push(decode(&self.columns, row)?);
+        }
+        Ok(decoded)
     }
 
     /// Converts the only row.

@@ -47,6 +47,16 @@ impl Value {
         }
     }
 
+    pub(super) fn as_sql(&self) -> &dyn ToSql {
+        match self {
+            Self::Null => &types::Null,
+            Self::Integer(number) => number,
+            Self::Real(number) => number,
+            Self::Text(text) => text,
+            Self::Blob(bytes) => bytes,
+        }
+    }
+
     /// The methods of `ToSql` differ between versions of rusqlite, so SQLite does the conversion.
     pub(super) fn of_parameter(parameter: &dyn ToSql) -> rusqlite::Result<Self> {
         thread_local!(static SCRATCH: RefCell<Option<Connection>> = const { RefCell::new(None) });

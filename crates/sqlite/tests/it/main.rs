@@ -15,6 +15,7 @@ mod recovery_variables;
 mod released;
 mod remote;
 mod rules;
+mod savepoints;
 #[path = "../support/site.rs"]
 mod site;
 mod sql;

@@ -29,7 +29,7 @@ use tokio::sync::{Notify, watch};
 use self::{comparison::Comparisons, repair::Repair, space_wait::SpaceWait, upgrade::Upgrade};
 use super::{
     DatabaseError, DatabaseStatus, Persistent, SpaceProbe, digest::Scope, error::corruption,
-    legacy::Quirk, query_slots::QuerySlots, rehearsal, rows::State,
+    legacy::Quirk, query::Queries, rehearsal, rows::State,
 };
 use crate::{
     platform::lock,
@@ -93,11 +93,12 @@ pub(super) struct Shared {
     pub(super) status: watch::Sender<DatabaseStatus>,
     pub(super) space: SpaceProbe,
     pub(super) space_wait: SpaceWait,
-    pub(super) slots: QuerySlots,
+    pub(super) queries: Queries,
     pub(super) rehearsals: rehearsal::Queue,
     pub(super) excuse: excuse::Excuse,
-    /// Follows the coordinator, so that requests need no lock.
+    /// These two follow the coordinator, so that requests need no lock.
     is_outvoted: AtomicBool,
+    needs_repair: AtomicBool,
     proposer: Notify,
     repairer: Notify,
     closed: Notify,
@@ -120,10 +121,11 @@ impl Shared {
             status: watch::Sender::default(),
             space,
             space_wait: SpaceWait::default(),
-            slots: QuerySlots::new(),
+            queries: Queries::default(),
             rehearsals: rehearsal::Queue::default(),
             excuse: excuse::Excuse::default(),
             is_outvoted: AtomicBool::new(false),
+            needs_repair: AtomicBool::new(false),
             proposer: Notify::new(),
             repairer: Notify::new(),
             closed: Notify::new(),
@@ -146,6 +148,7 @@ impl Shared {
         let result = access(&mut coordinator);
         let is_outvoted = coordinator.repair.outvoted_by().is_some();
         self.is_outvoted.store(is_outvoted, Ordering::Release);
+        self.needs_repair.store(coordinator.repair.is_needed(), Ordering::Release);
         let status = coordinator.status();
         self.status.send_if_modified(|current| std::mem::replace(current, status) != *current);
         let gate = if is_outvoted { Gate::Outvoted } else { coordinator.upgrade.gate() };
@@ -159,6 +162,11 @@ impl Shared {
     /// Fails while this node must serve nothing from its copy, because a comparison has outvoted it.
     pub(super) fn check_serving(&self) -> Result<(), DatabaseError> {
         if self.is_outvoted.load(Ordering::Acquire) { Err(DatabaseError::Outvoted) } else { Ok(()) }
+    }
+
+    /// Whether this node's copy is neither corrupt, nor outvoted, nor about to be replaced.
+    pub(super) fn is_intact(&self) -> bool {
+        !self.needs_repair.load(Ordering::Acquire)
     }
 
     /// Called for every transaction, so it usually wakes nothing.
@@ -176,8 +184,9 @@ impl Shared {
         }
     }
 
-    /// Ends the task, and any wait for space.
+    /// Ends the task, any wait for space, and the queries' access to the database.
     pub(super) fn close(&self) {
+        self.queries.reset();
         self.space_wait.set_interrupt(None);
         self.closed.notify_one();
     }

@@ -86,7 +86,7 @@ impl Repair {
         self.restores
     }
 
-    fn is_needed(&self) -> bool {
+    pub(super) fn is_needed(&self) -> bool {
         self.is_requested || self.corruption.is_some() || self.outvoted_by.is_some()
     }
 

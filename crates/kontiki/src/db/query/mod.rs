@@ -1,36 +1,49 @@
 //! Runs queries on views of the database, outside of the state machine's thread.
 
-use std::{pin::pin, sync::Arc, task::Poll, time::Duration};
+mod changes;
+mod run;
+mod sharing;
+mod threads;
+mod views;
+
+use std::{sync::Arc, task::Poll, time::Duration};
 
 use tokio::{
-    task::spawn_blocking,
+    task::JoinSet,
     time::{Instant, sleep, timeout, timeout_at},
 };
 
-use super::{
-    Abort, Database, ErrorClass, Persistent, QueryError, Transactional,
-    error::catch_panic,
-    interrupt::InterruptOnDrop,
-    query_slots::{NextChange, Slot, TURN_TIME},
+use self::{
+    changes::Changes,
+    run::{Run, Start, THREAD_TIMEOUT},
+    sharing::{Groups, Turn},
+    threads::Threads,
+    views::DirectViews,
 };
+use super::{Database, Persistent, QueryError, Transactional};
 use crate::{
-    Raft, ReadError, Rejection, Retry,
+    Raft, ReadError, Retry,
     api::client_session::{DEFAULT_TIMEOUT, RETRY_BACKOFF},
-    runtime::request::Request,
 };
 
-/// How long a remote query may run on a node that has free slots.
+/// How long a remote query may run on a node that has free threads.
 const REMOTE_TIME_MAX: Duration = Duration::from_secs(10 * 60);
 
-/// How long a remote query waits for a slot before its client tries another server.
-const SLOT_TIMEOUT: Duration = Duration::from_secs(1);
+/// What the queries of a node share with each other and with its state machine.
+#[derive(Default)]
+pub(super) struct Queries {
+    pub(super) threads: Arc<Threads>,
+    pub(super) views: DirectViews,
+    pub(super) changes: Changes,
+    groups: Groups,
+}
 
-/// What a query needs from the state machine.
-struct Opened<V> {
-    view: V,
-    version: u32,
-    change: NextChange,
-    is_inline: bool,
+impl Queries {
+    /// Makes every query, including the waiting ones, ask the state machine for its next view.
+    pub(super) fn reset(&self) {
+        self.views.revoke();
+        self.changes.announce(None);
+    }
 }
 
 /// Why one run of a query has no result.
@@ -105,20 +118,17 @@ impl<A: Transactional<D>, D: Database> Raft<Persistent<A, D>> {
 
     async fn answer(&self, query: &Arc<A::Query>) -> Result<A::Answer, Failure> {
         self.check_query_size(&**query)?;
-        let slots = &self.shared().slots;
         self.until_stopped(async {
-            let mut slot = slots.first_run().await;
             loop {
-                slot = match self.run_query(query, slot).await {
-                    Ok((Poll::Ready(answer), _)) => return Ok(answer),
-                    Ok((Poll::Pending, change)) => slots.rerun(&change).await,
+                match self.poll_until(query, None).await {
+                    Ok(Poll::Ready(answer)) => return Ok(answer),
+                    Ok(Poll::Pending) => {}
                     // The node is overloaded, or its copy is being replaced.
                     Err(Failure::Final(error)) if error.retry() == Retry::Safe => {
                         sleep(RETRY_BACKOFF).await;
-                        slots.first_run().await
                     }
                     Err(error) => return Err(error),
-                };
+                }
             }
         })
         .await
@@ -131,32 +141,20 @@ impl<A: Transactional<D>, D: Database> Raft<Persistent<A, D>> {
         deadline: Instant,
     ) -> Result<Poll<A::Answer>, QueryError> {
         let query = Arc::new(query);
-        let slots = &self.shared().slots;
         let answer = self.until_stopped(async {
-            let slot = timeout(SLOT_TIMEOUT, slots.first_run()).await;
-            let mut slot = slot.map_err(|_| ReadError::Rejected(Rejection::Busy))?;
-            loop {
-                let (answer, change) = match self.run_query(&query, slot).await {
-                    Err(Failure::Outdated { version, reason }) => {
-                        Box::pin(self.wait_for_schema(version, reason, true, deadline)).await?;
-                        return Ok(Poll::Pending);
-                    }
-                    result => result?,
-                };
-                if answer.is_ready() || deadline <= Instant::now() {
-                    return Ok(answer);
+            match self.poll_until(&query, Some(deadline)).await {
+                Err(Failure::Outdated { version, reason }) => {
+                    Box::pin(self.wait_for_schema(version, reason, true, deadline)).await?;
+                    Ok(Poll::Pending)
                 }
-                let Ok(next) = timeout_at(deadline, slots.rerun(&change)).await else {
-                    return Ok(Poll::Pending);
-                };
-                slot = next;
+                result => Ok(result?),
             }
         });
         // A server may not notice that its client has left.
         let overdue = async {
             sleep(DEFAULT_TIMEOUT).await;
-            while !slots.is_exhausted() {
-                sleep(SLOT_TIMEOUT).await;
+            while !self.shared().queries.threads.is_exhausted() {
+                sleep(THREAD_TIMEOUT).await;
             }
         };
         tokio::select! {
@@ -165,6 +163,73 @@ impl<A: Transactional<D>, D: Database> Raft<Persistent<A, D>> {
             _ = timeout(REMOTE_TIME_MAX, overdue) => {
                 Err(QueryError::Aborted("it has run for too long; split it, or add an index".to_owned()))
             }
+        }
+    }
+
+    /// Runs `query` until it has an answer. Only a remote query has a `deadline`.
+    async fn poll_until(
+        &self,
+        query: &Arc<A::Query>,
+        deadline: Option<Instant>,
+    ) -> Result<Poll<A::Answer>, Failure> {
+        let Some(key) = A::sharing_key(query) else {
+            return self.rerun_until(query, deadline, None).await;
+        };
+        let raft = self.clone();
+        let query = Arc::clone(query);
+        let member = async move {
+            let shared = raft.shared();
+            let member = shared.queries.groups.join(key, shared.queries.changes.count());
+            let Some(turn) = before(deadline, member.turn()).await else {
+                return Ok(Poll::Pending);
+            };
+            match turn.answer().and_then(A::copy_answer) {
+                Some(answer) => Ok(Poll::Ready(answer)),
+                None => raft.rerun_until(&query, deadline, Some(turn)).await,
+            }
+        };
+        // A member must not hold up its group if its caller stops polling it, or its caller's runtime idles.
+        let mut task = JoinSet::new();
+        task.spawn_on(member, self.shared().queries.threads.runtime());
+        let error = match task.join_next().await {
+            Some(Ok(result)) => return result,
+            Some(Err(error)) if error.is_panic() => ReadError::Panicked,
+            _ => ReadError::Stopped(self.fault()),
+        };
+        Err(Failure::Final(error.into()))
+    }
+
+    async fn rerun_until(
+        &self,
+        query: &Arc<A::Query>,
+        deadline: Option<Instant>,
+        mut turn: Option<Turn<'_>>,
+    ) -> Result<Poll<A::Answer>, Failure> {
+        let shared = self.shared();
+        let changes = &shared.queries.changes;
+        // Remote members take turns until their deadlines, so none might reach the head of the reruns.
+        let mut awaited =
+            turn.as_ref().and_then(Turn::dependency).filter(|found| !changes.has_changed(found));
+        loop {
+            let mut start = Start { is_remote: deadline.is_some(), rerun: None };
+            if let Some(awaited) = &awaited {
+                start.rerun = before(deadline, Box::pin(changes.rerun(awaited))).await;
+                if start.rerun.is_none() {
+                    return Ok(Poll::Pending);
+                }
+            }
+            let Run { answer, dependency } = self.run_query(&shared, query, start).await?;
+            if let Poll::Ready(answer) = answer {
+                if let Some(turn) = turn {
+                    turn.on_answer(dependency.seen, || A::copy_answer(&answer));
+                }
+                return Ok(Poll::Ready(answer));
+            }
+            turn = turn.and_then(|turn| turn.on_pending(&dependency));
+            if deadline.is_some_and(|deadline| deadline <= Instant::now()) {
+                return Ok(Poll::Pending);
+            }
+            awaited = Some(dependency);
         }
     }
 
@@ -195,86 +260,12 @@ impl<A: Transactional<D>, D: Database> Raft<Persistent<A, D>> {
             fault = self.stopped() => Err(QueryError::from(ReadError::Stopped(fault)).into()),
         }
     }
-
-    /// Runs `query` once. Also returns the change that follows its view.
-    async fn run_query(
-        &self,
-        query: &Arc<A::Query>,
-        mut slot: Slot,
-    ) -> Result<(Poll<A::Answer>, NextChange), Failure> {
-        let Opened { mut view, version, change, is_inline } = self.open_view().await?;
-        let abandoned = InterruptOnDrop::default();
-        D::set_interrupt(&mut view, &abandoned.interrupt());
-        let turn = slot.turn.take();
-        let query = Arc::clone(query);
-        let run = move || {
-            let read = |db: &D::Reader| match A::query(db, &query, version) {
-                Err(Abort::Outdated(reason)) => Err(Failure::Outdated { version, reason }),
-                answer => Ok(answer.map_err(query_error::<D>)?),
-            };
-            let answer = catch_panic(|| D::read(&view, read));
-            drop((view, slot));
-            answer.unwrap_or(Err(Failure::Final(ReadError::Panicked.into())))
-        };
-        let answer = if is_inline {
-            run()
-        } else {
-            let mut running = pin!(spawn_blocking(run));
-            let early = match turn {
-                Some(_turn) => timeout(TURN_TIME, &mut running).await.ok(),
-                None => None,
-            };
-            let joined = if let Some(joined) = early { joined } else { running.await };
-            joined.map_err(|_| QueryError::from(ReadError::Stopped(self.fault())))?
-        };
-        if let Err(Failure::Final(
-            QueryError::Database(_) | QueryError::Read(ReadError::Panicked),
-        )) = answer
-        {
-            self.suspect_corruption().await;
-        }
-        Ok((answer?, change))
-    }
-
-    async fn open_view(&self) -> Result<Opened<D::View>, QueryError> {
-        let id = self.identity().id;
-        self.read_stale(move |machine| {
-            if machine.membership.has_removed(id) {
-                return Err(ReadError::Rejected(Rejection::Stopped).into());
-            }
-            Ok(Opened {
-                view: machine.view().map_err(|error| QueryError::Database(Arc::new(error)))?,
-                version: machine.cluster_version(),
-                change: machine.changes.subscribe(),
-                is_inline: machine.inspector.is_inline,
-            })
-        })
-        .await?
-    }
-
-    /// The error of a query is no proof, because its view may precede a repair.
-    async fn suspect_corruption(&self) {
-        let verify = |machine: Result<&Persistent<A, D>, ReadError>| {
-            if let Ok(machine) = machine
-                && machine.status().corruption.is_none()
-            {
-                machine.inspector.suspect(machine.database.verifier());
-            }
-        };
-        self.send(Request::ReadStale(Box::new(verify))).await;
-    }
 }
 
-fn query_error<D: Database>(abort: Abort<D::Error>) -> QueryError {
-    let class = match abort {
-        Abort::Invalid(reason) | Abort::Outdated(reason) | Abort::Input { reason, .. } => {
-            ErrorClass::Command(reason)
-        }
-        Abort::Other(error) => error.classify::<D>(),
-        Abort::Database(error) => D::classify_query(error),
-    };
-    match class {
-        ErrorClass::Command(reason) => QueryError::Aborted(reason),
-        ErrorClass::Node(error) => QueryError::Database(Arc::new(error)),
+/// Returns `None` if `work` does not finish before `deadline`.
+async fn before<T>(deadline: Option<Instant>, work: impl Future<Output = T>) -> Option<T> {
+    match deadline {
+        Some(deadline) => timeout_at(deadline, work).await.ok(),
+        None => Some(work.await),
     }
 }

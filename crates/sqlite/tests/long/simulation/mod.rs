@@ -10,6 +10,7 @@ pub(crate) mod node;
 mod outvoted;
 mod stuck_entry;
 mod transactions;
+mod watches;
 mod world;
 
 use std::{env, ops::Range};

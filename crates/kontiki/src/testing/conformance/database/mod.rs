@@ -156,7 +156,17 @@ fn views<F: DatabaseFixture>(dir: &Path) -> Checked {
     let db = open::<F>(dir, "a")?;
     add::<F>(&db, 5, Some(Vec::new()))?;
     let view = db.view()?;
+    let viewer = db.viewer();
     add::<F>(&db, 7, Some(Vec::new()))?;
+    if let Some(viewer) = viewer {
+        let mut during = None;
+        db.write(|tx| {
+            F::add(tx, 1, 9).map_err(failed)?;
+            during = Some(F::get(&*viewer()?, 1).map_err(failed)?);
+            Ok(None)
+        })?;
+        ensure(during == Some(12), "a view of `viewer` does not show the latest commit")?;
+    }
     db.syncer()()?;
     ensure(F::get(&view, 1).map_err(failed)? == 5, "a view shows a later commit")?;
     let is_equal = F::Database::dump(&view)? == F::Database::dump(&db.view()?)?;
