@@ -1,4 +1,4 @@
-//! Three nodes on SQLite in this process, with TCP and a synced log each.
+//! Three nodes in this process, with TCP and a synced log each.
 
 use std::{net::TcpListener, path::Path};
 
@@ -7,17 +7,17 @@ use kontiki_sqlite::Sqlite;
 
 use crate::{
     Outcome,
-    app::{Events, open},
+    app::{Engine, Events, open},
 };
 
-type Machine = Persistent<Events, Sqlite>;
-pub(crate) type Node = Raft<Machine>;
+type Machine<D> = Persistent<Events, D>;
+pub(crate) type Node<D = Sqlite> = Raft<Machine<D>>;
 
 /// The leader comes first.
-pub(crate) async fn start(
+pub(crate) async fn start<D: Engine>(
     dir: &Path,
-    configure: impl Fn(Machine) -> Machine,
-) -> Outcome<Vec<Node>> {
+    configure: impl Fn(Machine<D>) -> Machine<D>,
+) -> Outcome<Vec<Node<D>>> {
     let mut sockets = Vec::new();
     let mut members = Vec::new();
     for id in 1..=3 {
@@ -36,7 +36,7 @@ pub(crate) async fn start(
     Ok(nodes)
 }
 
-pub(crate) async fn stop(nodes: Vec<Node>) -> Outcome {
+pub(crate) async fn stop<D: Engine>(nodes: Vec<Node<D>>) -> Outcome {
     for node in nodes {
         node.shutdown().await?;
     }

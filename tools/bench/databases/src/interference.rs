@@ -11,6 +11,7 @@ use std::{
 };
 
 use kontiki::db::Persistent;
+use kontiki_sqlite::Sqlite;
 use tokio::{task::JoinSet, time::sleep};
 
 use crate::{
@@ -26,7 +27,7 @@ const WRITERS: usize = 16;
 /// The latency of a read that follows a write, with and without 1,000 waiting queries.
 pub(crate) async fn subscribers(dir: &Path) -> Outcome {
     let dir = tempfile::tempdir_in(dir)?;
-    let nodes = cluster::start(dir.path(), |machine| machine).await?;
+    let nodes = cluster::start::<Sqlite>(dir.path(), |machine| machine).await?;
     let mut results = [0, 1_000].map(|count| (count, Vec::new()));
     for _ in 0..ROUNDS {
         for (count, latencies) in &mut results {
@@ -56,7 +57,7 @@ pub(crate) async fn subscribers(dir: &Path) -> Outcome {
 pub(crate) async fn long_queries(dir: &Path) -> Outcome {
     for has_queries in [false, true] {
         let dir = tempfile::tempdir_in(dir)?;
-        let nodes = cluster::start(dir.path(), |machine| machine).await?;
+        let nodes = cluster::start::<Sqlite>(dir.path(), |machine| machine).await?;
         let writers = Writers::start(&nodes[0], 0);
         for _ in 0..20 {
             if has_queries {
@@ -90,7 +91,8 @@ pub(crate) async fn comparison(dir: &Path) -> Outcome {
     const WINDOW: usize = 10;
     let dir = tempfile::tempdir_in(dir)?;
     let nodes =
-        cluster::start(dir.path(), |machine| machine.compare_every(Some(Duration::ZERO))).await?;
+        cluster::start::<Sqlite>(dir.path(), |machine| machine.compare_every(Some(Duration::ZERO)))
+            .await?;
     let mut loaders = JoinSet::new();
     for _ in 0..100 {
         let node = nodes[0].clone();

@@ -37,7 +37,7 @@ pub(crate) async fn run(dir: &Path, hiqlite: Option<&str>) -> Outcome {
 /// The callers use the leader.
 pub(crate) async fn replicated(dir: &Path, callers: usize) -> Outcome<f64> {
     let dir = tempfile::tempdir_in(dir)?;
-    let nodes = cluster::start(dir.path(), |machine| machine).await?;
+    let nodes = cluster::start::<Sqlite>(dir.path(), |machine| machine).await?;
     let leader = nodes[0].clone();
     let write = move || {
         let leader = leader.clone();

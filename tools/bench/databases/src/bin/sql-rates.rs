@@ -1,28 +1,26 @@
 //! Writes and transactions per second of `Db`, on three nodes in one process with TCP and real files.
-//! The script `rates` also builds this file against a release, and the two builds alternate.
+//! The callers take the rows in turn, so concurrent writes use separate ones.
 
+#[path = "../against.rs"]
+mod against;
 #[path = "../load.rs"]
 mod load;
 
 use std::{
     env,
-    net::TcpListener,
     path::Path,
-    process::{Command, Stdio},
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering::Relaxed},
     },
 };
 
-use kontiki::Role;
 use kontiki_sqlite::{Db, sql::Error};
 use tokio::task::JoinSet;
 
-type Outcome<T = ()> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
+use crate::against::ROWS;
 
-/// The callers take the rows in turn, so concurrent writes use separate ones.
-const ROWS: usize = 10_000;
+type Outcome<T = ()> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
 /// The workload, the number of callers, and the number of nodes that they use. The first is the leader.
 const CASES: [(&str, usize, usize); 11] = [
@@ -62,29 +60,11 @@ fn compare(dir: &str, released: &str, rounds: usize, filter: &str) -> Outcome {
             continue;
         }
         let builds = if workload.starts_with("transaction") { 1 } else { 2 };
-        let mut rates = [Vec::new(), Vec::new()];
-        for round in 0..rounds {
-            for build in (0..builds).map(|turn| (round + turn) % builds) {
-                let mut command = Command::new(&programs[build]);
-                command.args(["measure", dir, &case.to_string()]).stderr(Stdio::inherit());
-                let rate = String::from_utf8(command.output()?.stdout)?.trim().parse();
-                rates[build].push(rate.map_err(|_| format!("{command:?} has failed"))?);
-            }
+        if let Some(cells) = against::compare(&programs[..builds], dir, case, rounds)? {
+            println!("| {workload} | {callers} | {nodes} | {cells} |");
         }
-        let [Some((rate, text)), released] = rates.map(summarize) else { continue };
-        let (ratio, released) =
-            released.map(|(base, text)| (format!("{:.2}", rate / base), text)).unwrap_or_default();
-        println!("| {workload} | {callers} | {nodes} | {text} | {released} | {ratio} |");
     }
     Ok(())
-}
-
-/// Returns the median, and a text that adds the range.
-fn summarize(mut rates: Vec<f64>) -> Option<(f64, String)> {
-    rates.sort_by(f64::total_cmp);
-    let (low, high) = (rates.first()?, rates.last()?);
-    let median = rates[(rates.len() - 1) / 2].midpoint(rates[rates.len() / 2]);
-    Some((median, format!("{median:.0} ({low:.0} to {high:.0})")))
 }
 
 async fn measure(
@@ -92,7 +72,7 @@ async fn measure(
     (workload, callers, used): (&'static str, usize, usize),
 ) -> Outcome<f64> {
     let dir = tempfile::tempdir_in(dir)?;
-    let nodes = start(dir.path()).await?;
+    let nodes = against::start(dir.path()).await?;
     // A caller that moved between nodes would hide that one of them starves.
     let mut groups = JoinSet::new();
     let count = Arc::new(AtomicUsize::new(0));
@@ -125,48 +105,19 @@ async fn write(db: &Db, workload: &str, row: i64) -> Result<(), Error> {
         "update-by-index" => {
             update("UPDATE accounts SET balance = balance + 1 WHERE owner = ?").await
         }
-        #[cfg(feature = "transactions")]
+        #[cfg(feature = "unreleased")]
         "transaction-separate-rows" => increment(db, row).await,
-        #[cfg(feature = "transactions")]
+        #[cfg(feature = "unreleased")]
         "transaction-one-row" => increment(db, 0).await,
         _ => unreachable!("this build has no transactions"),
     }
 }
 
-#[cfg(feature = "transactions")]
+#[cfg(feature = "unreleased")]
 async fn increment(db: &Db, row: i64) -> Result<(), Error> {
     db.transaction(move |tx| {
         let balance: i64 = tx.query_one("SELECT balance FROM accounts WHERE id = ?", [row])?;
         tx.execute("UPDATE accounts SET balance = ? WHERE id = ?", (balance + 1, row)).map(drop)
     })
     .await
-}
-
-/// The leader comes first.
-async fn start(dir: &Path) -> Outcome<Vec<Db>> {
-    let schema = format!(
-        "{};
-        CREATE TABLE accounts (id INTEGER PRIMARY KEY, owner INTEGER, balance INTEGER);
-        CREATE INDEX owners ON accounts (owner);
-        WITH RECURSIVE n(i) AS (SELECT 0 UNION ALL SELECT i + 1 FROM n LIMIT {ROWS})
-        INSERT INTO accounts SELECT i, i, 0 FROM n",
-        load::CREATE
-    );
-    let (mut sockets, mut seeds) = (Vec::new(), Vec::new());
-    for _ in 0..3 {
-        let socket = TcpListener::bind("127.0.0.1:0")?;
-        seeds.push(socket.local_addr()?.to_string());
-        sockets.push(socket);
-    }
-    let mut starts = JoinSet::new();
-    for (id, socket) in sockets.into_iter().enumerate() {
-        let node = Db::builder(dir.join(id.to_string()), &seeds[id], &seeds).migrations([&schema]);
-        starts.spawn(node.start_with(|node| node.listener(socket)));
-    }
-    let mut nodes = starts.join_all().await.into_iter().collect::<Result<Vec<_>, _>>()?;
-    for db in &nodes {
-        write(db, "update-by-key", 0).await?;
-    }
-    nodes.sort_by_key(|db| db.raft().watch().borrow().role != Role::Leader);
-    Ok(nodes)
 }

@@ -42,7 +42,7 @@ const SCHEMA: &str = r#"
 
 /// The release accepts a string in double quotes. This tree refuses one, but must apply what is logged.
 const QUOTED: &str = r#""quoted""#;
-const LOCAL: &str = if cfg!(feature = "transactions") { "'local'" } else { QUOTED };
+const LOCAL: &str = if cfg!(feature = "unreleased") { "'local'" } else { QUOTED };
 
 #[tokio::main]
 async fn main() -> Outcome {
@@ -90,7 +90,7 @@ async fn write(db: &Db<(), impl Link<()>>, kind: &str, acknowledged: &AtomicI64)
 }
 
 /// Returns only after a failure. The first transaction must wait for the last member's upgrade.
-#[cfg(feature = "transactions")]
+#[cfg(feature = "unreleased")]
 async fn transact(db: &Db) -> Outcome {
     loop {
         let started = std::time::Instant::now();
@@ -110,7 +110,7 @@ async fn transact(db: &Db) -> Outcome {
     }
 }
 
-#[cfg(not(feature = "transactions"))]
+#[cfg(not(feature = "unreleased"))]
 async fn transact(_: &Db) -> Outcome {
     std::future::pending().await
 }
