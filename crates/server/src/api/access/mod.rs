@@ -217,6 +217,8 @@ pub(crate) struct Permit {
     is_admitted: bool,
     /// Whether a read barrier has passed that began after the request had arrived.
     has_barrier: bool,
+    /// The version of the auth table that has admitted the request before its read barrier.
+    provisional_at: Option<i64>,
     audit: Option<Box<Audit>>,
 }
 
@@ -230,8 +232,43 @@ impl Permit {
             import: None,
             is_admitted: false,
             has_barrier: false,
+            provisional_at: None,
             audit: Audit::begin(service, message),
         }
+    }
+
+    /// Admits a watch before its read barrier, if this member is ready and its table permits it.
+    ///
+    /// A watch from "now" is excluded. Its confirmation has its start revision, which must follow
+    /// all completed writes and precede all later ones. Only the barrier finds that revision.
+    fn admit_provisionally(&mut self, service: &Service) -> bool {
+        let state = service.auth.state();
+        let is_eligible = self.needs.access == Access::Watch { is_from_now: false }
+            && !self.has_barrier
+            && state.table.is_enabled
+            && service.readiness.is_ready();
+        if is_eligible && self.check(service, &state).is_ok() {
+            self.provisional_at = Some(state.version);
+            self.is_admitted = true;
+        } else {
+            self.identity.take(); // the table after the barrier decides
+        }
+        self.is_admitted
+    }
+
+    /// Whether no data may be sent until [`settle`](Self::settle) has succeeded.
+    pub(crate) fn is_provisional(&self) -> bool {
+        self.provisional_at.is_some()
+    }
+
+    /// Completes a provisional admission. Call it after a barrier that began after the request.
+    pub(crate) fn settle(&mut self, service: &Service) -> Result<(), Failure> {
+        if self.provisional_at.take() == Some(service.auth.state().version) {
+            return Ok(());
+        }
+        // The token was verified with a stale table, whose signing key may have been replaced.
+        self.identity.take();
+        self.recheck(service)
     }
 
     /// Authorizes the request against `state`. Returns `None` if it needs no credentials.

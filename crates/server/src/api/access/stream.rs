@@ -42,18 +42,23 @@ impl<M: Message + Default> StreamRequests<M> {
     }
 
     /// Like [`admit`](super::admit), for the request that [`next`](Self::next) has returned last.
+    /// The permit may be [provisional](Permit::is_provisional).
     pub(crate) async fn admit(
         &mut self,
         service: &Service,
         caller: &Caller,
         message: &impl Guarded,
     ) -> Result<Permit, Failure> {
+        let mut permit = Permit::new(service, caller, message);
+        permit.has_barrier = self.has_barrier;
+        if permit.admit_provisionally(service) {
+            permit.record(None);
+            return Ok(permit);
+        }
         let expects_barrier = service.auth.is_enabled() || !service.readiness.is_ready();
         if expects_barrier && !self.has_barrier && self.ahead.is_empty() {
             self.read_ahead();
         }
-        let mut permit = Permit::new(service, caller, message);
-        permit.has_barrier = self.has_barrier;
         let result = authorize(service, &mut permit).await;
         self.has_barrier = permit.has_barrier;
         permit.record(result.as_ref().err());

@@ -5,6 +5,7 @@
 
 mod outbox;
 mod oversized;
+mod provisional;
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -36,6 +37,7 @@ use crate::{
 };
 use outbox::{EncodedEvents, EventOptions, EventsSize, Outbox};
 use oversized::Reader;
+use provisional::Provisional;
 
 /// The target size of a batch of events. A revision is never split between batches.
 const BATCH_BYTES: usize = 1 << 20;
@@ -94,6 +96,7 @@ pub(crate) async fn watch(
         notify,
         watchers: BTreeMap::new(),
         ids: BTreeMap::new(),
+        provisional: Provisional::default(),
         next_id: 0,
         outbox: Outbox::default(),
         reply_bytes: 0,
@@ -122,6 +125,7 @@ struct Session {
     watchers: BTreeMap<WatcherId, Watcher>,
     /// Maps the client's watch IDs to the store's.
     ids: BTreeMap<i64, WatcherId>,
+    provisional: Provisional,
     next_id: i64,
     /// All watchers were authorized against this version of the auth table, or a later one.
     auth_version: i64,
@@ -262,6 +266,11 @@ impl Session {
                     Ok(None) => has_requests = false, // a half-closed stream still receives events
                     Err(failure) => break failure,
                 },
+                passed = self.provisional.pass_barrier(&service), if !self.provisional.is_empty() => {
+                    if let Err(failure) = self.on_barrier(passed).await {
+                        break failure;
+                    }
+                }
                 Some(read) = maybe(&mut tasks.reading) => {
                     if let Err(failure) = read.and_then(|read| self.send_missed(read)) {
                         break failure;
@@ -334,9 +343,9 @@ impl Session {
         Ok(())
     }
 
-    /// Applies backpressure to a client that sends requests and does not read the replies.
+    /// Applies backpressure to a client that does not read the replies, or outpaces the barriers.
     fn accepts_requests(&self) -> bool {
-        self.reply_bytes < REPLY_BYTES_MAX
+        self.reply_bytes < REPLY_BYTES_MAX && !self.provisional.is_full()
     }
 
     /// Drops a history read that has ended or whose watcher was canceled, and starts the next one.
@@ -534,9 +543,7 @@ impl Session {
             .collect();
         for (watch_id, failure) in denied {
             self.remove(watch_id);
-            let cancel_reason = denial(&failure).unwrap_or_default();
-            let response = self.response(self.revision());
-            self.send(&pb::WatchResponse { watch_id, canceled: true, cancel_reason, ..response });
+            self.send_denied(watch_id, &failure);
         }
     }
 
@@ -580,32 +587,56 @@ impl Session {
             start_revision: request.start_revision,
             prev_kv: request.prev_kv,
         };
-        let created =
-            |revision| pb::WatchResponse { watch_id: id, created: true, ..self.response(revision) };
+        let watcher = Watcher {
+            id,
+            wanted: filter,
+            permit,
+            start: request.start_revision,
+            wants_progress: request.progress_notify,
+            sent_events: false,
+            _memory,
+        };
+        if watcher.permit.is_provisional() {
+            self.provisional.insert(watcher, wanted);
+            self.send_created(id, self.service.store.revision());
+        } else if let Some(revision) = self.register(watcher, wanted).await? {
+            self.send_created(id, revision);
+        } else {
+            self.send_created(id, revision);
+            self.send_compacted(id);
+        }
+        Ok(())
+    }
+
+    /// Starts the provisional watchers that a barrier covers, or cancels them.
+    async fn on_barrier(
+        &mut self,
+        passed: Result<provisional::Watchers, Failure>,
+    ) -> Result<(), Failure> {
+        for (id, (mut watcher, wanted)) in passed? {
+            if let Err(failure) = watcher.permit.settle(&self.service) {
+                self.send_denied(id, &failure);
+            } else if self.register(watcher, wanted).await?.is_none() {
+                self.send_compacted(id);
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts a watcher. Returns the store's revision, or `None` if its start is compacted.
+    async fn register(
+        &mut self,
+        watcher: Watcher,
+        wanted: WatchRequest,
+    ) -> Result<Option<i64>, Failure> {
         let (store_id, revision) = match self.add(wanted).await? {
             Ok(added) => added,
-            Err(StoreError::Compacted) => {
-                self.send(&created(revision));
-                self.send_compacted(id);
-                return Ok(());
-            }
+            Err(StoreError::Compacted) => return Ok(None),
             Err(error) => return Err(error.into()),
         };
-        self.send(&created(revision));
-        self.ids.insert(id, store_id);
-        self.watchers.insert(
-            store_id,
-            Watcher {
-                id,
-                wanted: filter,
-                permit,
-                start: request.start_revision,
-                wants_progress: request.progress_notify,
-                sent_events: false,
-                _memory,
-            },
-        );
-        Ok(())
+        self.ids.insert(watcher.id, store_id);
+        self.watchers.insert(store_id, watcher);
+        Ok(Some(revision))
     }
 
     /// Responds to a create request that has failed.
@@ -621,7 +652,7 @@ impl Session {
 
     /// Adds a watcher to the store, on a blocking thread if the store is busy.
     async fn add(
-        &self,
+        &mut self,
         wanted: WatchRequest,
     ) -> Result<Result<(WatcherId, i64), StoreError>, Failure> {
         if let Some(added) = self.service.store.try_watch(&self.stream, &wanted) {
@@ -639,18 +670,22 @@ impl Session {
     /// Returns the requested ID unless it is in use. For 0, assigns the next free ID.
     fn free_id(&mut self, wanted: i64) -> Option<i64> {
         if wanted != 0 {
-            return (!self.ids.contains_key(&wanted)).then_some(wanted);
+            return (!self.has_id(wanted)).then_some(wanted);
         }
-        while self.ids.contains_key(&self.next_id) {
+        while self.has_id(self.next_id) {
             self.next_id += 1;
         }
         self.next_id += 1;
         Some(self.next_id - 1)
     }
 
+    fn has_id(&self, id: i64) -> bool {
+        self.ids.contains_key(&id) || self.provisional.contains(id)
+    }
+
     /// Removes a watcher, and returns whether it existed.
     fn remove(&mut self, id: i64) -> bool {
-        let Some(watcher) = self.ids.remove(&id) else { return false };
+        let Some(watcher) = self.ids.remove(&id) else { return self.provisional.remove(id) };
         self.watchers.remove(&watcher);
         self.behind.retain(|behind| *behind != watcher);
         self.reading.take_if(|reading| *reading == watcher);
@@ -773,10 +808,11 @@ impl Session {
         self.stream.synced().filter(|_| self.outbox.is_empty() && self.deferred.is_empty())
     }
 
-    /// Like [`delivered`](Self::delivered), but `None` if any watcher starts at a future revision.
+    /// Like [`delivered`](Self::delivered), but `None` if any watcher is provisional, or starts at a
+    /// future revision.
     fn synced(&self) -> Option<i64> {
         let newest = self.watchers.values().map(|watcher| watcher.start).max().unwrap_or(0);
-        self.delivered().filter(|revision| newest <= revision + 1)
+        self.delivered().filter(|revision| newest <= revision + 1 && self.provisional.is_empty())
     }
 
     /// The latest revision published to watchers, or the store's revision before the first watcher.
@@ -787,6 +823,17 @@ impl Session {
         } else {
             self.stream.revision()
         }
+    }
+
+    fn send_created(&mut self, watch_id: i64, revision: i64) {
+        self.send(&pb::WatchResponse { watch_id, created: true, ..self.response(revision) });
+    }
+
+    /// Reports that a watcher has lost its permission.
+    fn send_denied(&mut self, watch_id: i64, failure: &Failure) {
+        let cancel_reason = denial(failure).unwrap_or_default();
+        let response = self.response(self.revision());
+        self.send(&pb::WatchResponse { watch_id, canceled: true, cancel_reason, ..response });
     }
 
     /// Reports that a watcher's next revision is compacted.

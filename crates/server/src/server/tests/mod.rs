@@ -5,6 +5,7 @@ mod fixture;
 mod full_disk;
 mod full_memory;
 mod limited_disk;
+mod provisional_watches;
 
 use std::{
     path::Path,
