@@ -26,6 +26,7 @@ events! {
     Expiry "leases expired",
     WatchEvent "watch events",
     WatchRevoked "watches revoked",
+    StaleWatch "watches confirmed from a stale auth table",
     Backup "backups downloaded",
     Restore "clusters restored",
     RestorePoint "archive points restored",

@@ -95,6 +95,19 @@ impl Model {
         self.require(id, self.since(floor)[0].revision <= revision, "watch start revision is stale")
     }
 
+    /// Whether a watch had lost its permission before it arrived, at a member that knew that
+    /// authentication is enabled. Such a member must learn of that before it reveals anything.
+    pub(crate) fn is_watch_forbidden(&self, id: RpcId) -> bool {
+        let rpc = &self.rpcs[id];
+        self.since(rpc.floor).iter().all(|state| state.auth.is_enabled)
+            && self.authorized_states(id, rpc.committed).next().is_none()
+    }
+
+    /// Checks that a watcher may receive events, progress, a compaction notice or its start revision.
+    pub(crate) fn check_watch_served(&self, id: RpcId) -> Checked {
+        self.require(id, !self.is_watch_forbidden(id), "a watch was served without permission")
+    }
+
     /// Checks that `events` are exactly the changes below `prefix` in the revisions `first..=last`.
     pub(crate) fn check_events(
         &self,

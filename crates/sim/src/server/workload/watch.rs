@@ -77,7 +77,10 @@ impl<'a> Watcher<'a> {
         let revision = response.header.unwrap_or_default().revision;
         client.check(|model| model.check_watch_created(call.id, revision));
         if next == 0 {
+            client.check(|model| model.check_watch_served(call.id));
             self.next = revision + 1;
+        } else if client.model().is_watch_forbidden(call.id) {
+            client.count(Covered::StaleWatch);
         }
         Ok(call)
     }
@@ -131,13 +134,14 @@ impl<'a> Watcher<'a> {
                     .check(|model| Err(model.violation(call.id, "a watch ended without an error")));
             }
         })?;
+        if response.canceled && response.compact_revision == 0 {
+            client.check(|model| model.check_watch_revoked(call.id));
+            client.count(Covered::WatchRevoked);
+            return Err(Status::cancelled(response.cancel_reason));
+        }
+        client.check(|model| model.check_watch_served(call.id));
         if response.canceled {
-            if response.compact_revision == 0 {
-                client.check(|model| model.check_watch_revoked(call.id));
-                client.count(Covered::WatchRevoked);
-            } else {
-                self.next = 0;
-            }
+            self.next = 0;
             return Err(Status::cancelled(response.cancel_reason));
         }
         let events: Vec<_> = response.events.into_iter().filter_map(|event| event.kv).collect();
