@@ -93,7 +93,7 @@ const fn network(name: &'static str, measurement: Measurement) -> Workload {
     Workload { name, kind: Kind::Network(measurement) }
 }
 
-static NETWORK: [Workload; 14] = [
+static NETWORK: [Workload; 15] = [
     network("network-put", Measurement::Put),
     network("network-get", Measurement::Get),
     network("network-paced-gets", Measurement::PacedGets),
@@ -105,6 +105,7 @@ static NETWORK: [Workload; 14] = [
     network("network-keepalives", Measurement::PacedKeepalives),
     network("network-distant-put", Measurement::DistantPut),
     network("network-watches", Measurement::AuthenticatedWatches),
+    network("network-resumed-watches", Measurement::ResumedWatches),
     network("network-bulk", Measurement::BulkPuts),
     network("network-catch-up-log", Measurement::LogCatchUp),
     network("network-catch-up-snapshot", Measurement::SnapshotCatchUp),

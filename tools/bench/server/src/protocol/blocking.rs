@@ -86,11 +86,11 @@ impl Client {
     }
 
     /// Requests one watcher per key on a new stream, all at once, and waits until they exist.
-    pub(crate) fn create_watches(&mut self, keys: &[String]) -> Result {
+    pub(crate) fn create_watches(&mut self, keys: &[String], start_revision: u64) -> Result {
         let mut stream = None;
         for key in keys {
             let mut body = Vec::new();
-            etcd::watch_create(&mut body, key.as_bytes(), &[], 0);
+            etcd::watch_create(&mut body, key.as_bytes(), &[], start_revision);
             match stream {
                 Some(stream) => self.h2.send(stream, &body, false),
                 None => stream = Some(self.open(etcd::WATCH, &body, false, 0)?),

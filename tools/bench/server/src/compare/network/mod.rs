@@ -32,6 +32,7 @@ pub(super) enum Measurement {
     PacedKeepalives,
     DistantPut,
     AuthenticatedWatches,
+    ResumedWatches,
     BulkPuts,
     LogCatchUp,
     SnapshotCatchUp,
@@ -51,6 +52,7 @@ impl Measurement {
             Self::PacedKeepalives => "100 keepalives per second, ms",
             Self::DistantPut => "Put of 1 MB from a distant client, ms",
             Self::AuthenticatedWatches => "Creating 100 watches with authentication, ms",
+            Self::ResumedWatches => "Creating 100 watches from a revision with authentication, ms",
             Self::BulkPuts => "Puts of 100 kB per second (higher is better)",
             Self::LogCatchUp => "Catching up 200 MB from the log, ms",
             Self::SnapshotCatchUp => "Catching up 200 MB from a snapshot, ms",
@@ -61,7 +63,11 @@ impl Measurement {
     pub(super) fn needs_own_cluster(self) -> bool {
         matches!(
             self,
-            Self::AuthenticatedWatches | Self::BulkPuts | Self::LogCatchUp | Self::SnapshotCatchUp
+            Self::AuthenticatedWatches
+                | Self::ResumedWatches
+                | Self::BulkPuts
+                | Self::LogCatchUp
+                | Self::SnapshotCatchUp
         )
     }
 
@@ -87,7 +93,7 @@ impl Measurement {
         let follower = cluster.endpoint_of(Role::Follower)?;
         let term = status_of(leader)?.term;
         cluster.run_checked("load --prefix get/ --key-space 1")?;
-        if matches!(self, Self::AuthenticatedWatches) {
+        if matches!(self, Self::AuthenticatedWatches | Self::ResumedWatches) {
             requests::enable_authentication(leader)?;
         }
         let seconds = sampler.seconds;
@@ -109,7 +115,8 @@ impl Measurement {
                 Self::PacedKeepalives =>
                     load.paced("lease-keepalive --lease-ttl 3600 --rate 100", "p50")?,
                 Self::DistantPut => sampler.large_put(cluster.distant(endpoint)?.address())?,
-                Self::AuthenticatedWatches => requests::create_watches(endpoint)?,
+                Self::AuthenticatedWatches => requests::create_watches(endpoint, 0)?,
+                Self::ResumedWatches => requests::create_watches(endpoint, 1)?,
                 Self::BulkPuts => load.bulk_puts()?,
                 Self::LogCatchUp | Self::SnapshotCatchUp =>
                     lagging_follower::catch_up(cluster, endpoint)?,

@@ -164,12 +164,12 @@ pub(super) fn enable_authentication(endpoint: SocketAddr) -> Result {
     client.request(etcd::AUTH_ENABLE, &[], |_| ())
 }
 
-/// Creates watches on one stream, as a client does when it starts or reconnects.
-pub(super) fn create_watches(endpoint: SocketAddr) -> Result<f64> {
+/// Creates watches on one stream, as a client does when it starts, or from a revision when it resumes.
+pub(super) fn create_watches(endpoint: SocketAddr, start_revision: u64) -> Result<f64> {
     let mut client = Client::connect(endpoint, TIMEOUT)?;
     client.authenticate(ROOT, ROOT)?;
     let keys: Vec<_> = (0..WATCHES).map(|number| format!("watch/{number}")).collect();
     let start = Instant::now();
-    client.create_watches(&keys)?;
+    client.create_watches(&keys, start_revision)?;
     Ok(milliseconds_since(start))
 }
