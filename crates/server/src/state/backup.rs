@@ -6,8 +6,8 @@
 //! Like a compacted etcd, it also contains the deletions of that revision. A watch may start there,
 //! and `etcdutl` takes the backup's revision from the last event.
 //!
-//! The file starts with its length and root page, which are known only at the end. The pages are
-//! therefore generated twice: once to compute the layout, and once for the client.
+//! The file starts with its length and root page, which are known only at the end. A first scan
+//! therefore computes the layout from the lengths of the events.
 
 use std::{
     collections::BTreeMap,
@@ -83,15 +83,11 @@ impl Backup {
             },
             applied: snapshot.applied(),
         };
-        let mut pages =
-            Pages { position, legacy_auth: AuthTable::default(), encoder: Encoder::default() };
-        let mut discarded = Vec::new();
-        let keys = snapshot.scan_keys(has_history, is_wanted, &mut |event, place| {
-            pages.encoder.writer.drain_into(&mut discarded);
-            discarded.clear();
-            pages.put(&event, place)
-        })?;
-        let layout = pages.finish(&keys, &mut discarded)?;
+        let encoder = Encoder { writer: BoltWriter::measuring(), last_event_revision: 0 };
+        let mut pages = Pages { position, legacy_auth: AuthTable::default(), encoder };
+        let keys = snapshot
+            .scan_keys(has_history, is_wanted, &mut |event, place| pages.put(&event, place))?;
+        let layout = pages.finish(&keys, &mut Vec::new())?;
         let (pending, remaining) = (layout.first_pages(), layout.file_bytes());
         Ok(Self { keys, pages, layout, checksum: Context::new(&SHA256), pending, remaining })
     }
@@ -152,7 +148,7 @@ impl Pages {
         self.encoder.put(event, place)
     }
 
-    /// Appends the remaining pages to `out`, and starts over.
+    /// Appends the remaining pages to `out`, and starts over with an encoder that generates pages.
     fn finish(&mut self, keys: &LiveKeys, out: &mut Vec<u8>) -> io::Result<Layout> {
         let current = AuthTable::from_records(keys.metadata())?;
         let auth = current.as_ref().map_or(&self.legacy_auth, |(table, _)| table);
@@ -226,7 +222,7 @@ fn small_buckets(
         ("term", term.to_be_bytes().to_vec()),
     ];
     let compacted = ["finishedCompactRev", "scheduledCompactRev"]
-        .map(|key| (key, revision_key(compact_revision, 0)));
+        .map(|key| (key, revision_key(compact_revision, 0).to_vec()));
     let meta = compacted.into_iter().filter(|_| 0 < compact_revision).chain(meta);
     let mut buckets = vec![
         ("lease", leases.collect()),
@@ -250,8 +246,11 @@ fn small_buckets(
 type Bucket = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// Encodes a main and sub revision as a key of etcd's `key` bucket.
-fn revision_key(main: i64, place: u32) -> Vec<u8> {
-    [&main.to_be_bytes()[..], b"_", &i64::from(place).to_be_bytes()].concat()
+fn revision_key(main: i64, place: u32) -> [u8; 17] {
+    let mut key = [b'_'; 17];
+    key[..8].copy_from_slice(&main.to_be_bytes());
+    key[9..].copy_from_slice(&i64::from(place).to_be_bytes());
+    key
 }
 
 fn put_tombstone(writer: &mut BoltWriter, (main, place): (i64, u32), key: &[u8]) -> io::Result<()> {

@@ -69,11 +69,20 @@ pub(crate) struct BoltWriter {
     /// The keys and values of the current leaf, and their lengths.
     leaf: Vec<u8>,
     lengths: Vec<(usize, usize)>,
+    /// The sum of `lengths`.
+    leaf_bytes: usize,
+    /// Pages are only counted. `out` stays empty, and `leaf` has no values.
+    is_measuring: bool,
     /// The pages of the current bucket that have no parent yet, starting with the leaves.
     levels: Vec<Vec<Child>>,
 }
 
 impl BoltWriter {
+    /// A writer that computes the [`Layout`] from lengths, and generates no pages.
+    pub(crate) fn measuring() -> Self {
+        Self { is_measuring: true, ..Self::default() }
+    }
+
     /// Appends a pair to the current bucket. Fails unless keys are in ascending order.
     pub(crate) fn put(&mut self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> io::Result<()> {
         let value = value.as_ref();
@@ -88,18 +97,22 @@ impl BoltWriter {
         encode: impl FnOnce(&mut Vec<u8>),
     ) -> io::Result<()> {
         if let Some(&(last_key, last_value)) = self.lengths.last() {
+            let last_value = if self.is_measuring { 0 } else { last_value };
             if key <= &self.leaf[self.leaf.len() - last_value - last_key..][..last_key] {
                 return Err(io::Error::other("the keys of a bucket are out of order"));
             }
             let headers = HEADER_BYTES + (self.lengths.len() + 1) * ELEMENT_BYTES;
-            if PAGE_BYTES < headers + self.leaf.len() + key.len() + value_len {
+            if PAGE_BYTES < headers + self.leaf_bytes + key.len() + value_len {
                 self.end_leaf(0)?;
             }
         }
         self.leaf.extend_from_slice(key);
-        let end = self.leaf.len() + value_len;
-        encode(&mut self.leaf);
-        assert_eq!(self.leaf.len(), end, "the value must have the announced length");
+        if !self.is_measuring {
+            let end = self.leaf.len() + value_len;
+            encode(&mut self.leaf);
+            assert_eq!(self.leaf.len(), end, "the value must have the announced length");
+        }
+        self.leaf_bytes += key.len() + value_len;
         self.lengths.push((key.len(), value_len));
         Ok(())
     }
@@ -170,7 +183,7 @@ impl BoltWriter {
             elements.extend(id.to_le_bytes());
             keys.extend(key);
         }
-        let id = self.write_page(BRANCH, &elements, &keys)?;
+        let id = self.write_page(BRANCH, &elements, &keys, keys.len())?;
         self.add_child(level + 1, (first, id))
     }
 
@@ -184,17 +197,27 @@ impl BoltWriter {
             elements.extend_from_slice(fields.map(u32::to_le_bytes).as_flattened());
             data_at += key + value;
         }
-        let id = self.write_page(LEAF, &elements, &leaf)?;
+        let leaf_bytes = std::mem::take(&mut self.leaf_bytes);
+        let id = self.write_page(LEAF, &elements, &leaf, leaf_bytes)?;
         leaf.clear();
         self.leaf = leaf;
         self.add_child(0, (first, id))
     }
 
-    fn write_page(&mut self, kind: u16, elements: &[u8], data: &[u8]) -> io::Result<u64> {
-        let (id, start) = (FIRST_PAGE + self.pages, self.out.len());
+    /// `data_len` includes the values that `data` lacks while measuring.
+    fn write_page(
+        &mut self,
+        kind: u16,
+        elements: &[u8],
+        data: &[u8],
+        data_len: usize,
+    ) -> io::Result<u64> {
+        let id = FIRST_PAGE + self.pages;
         let count = u16::try_from(elements.len() / ELEMENT_BYTES).map_err(io::Error::other)?;
-        put_page(&mut self.out, (id, kind, count), &[elements, data]);
-        self.pages += ((self.out.len() - start) / PAGE_BYTES) as u64;
+        if !self.is_measuring {
+            put_page(&mut self.out, (id, kind, count), &[elements, data]);
+        }
+        self.pages += (HEADER_BYTES + elements.len() + data_len).div_ceil(PAGE_BYTES) as u64;
         Ok(id)
     }
 }
@@ -416,10 +439,29 @@ mod tests {
 
     #[test]
     fn keys_out_of_order_are_rejected() {
-        let mut writer = BoltWriter::default();
-        writer.put(vec![2], vec![0; PAGE_BYTES]).unwrap();
-        writer.put(vec![2], Vec::new()).unwrap_err();
-        writer.put(vec![1], Vec::new()).unwrap_err();
+        for mut writer in [BoltWriter::default(), BoltWriter::measuring()] {
+            writer.put(vec![2], vec![0; PAGE_BYTES]).unwrap();
+            writer.put(vec![2], Vec::new()).unwrap_err();
+            writer.put(vec![1], Vec::new()).unwrap_err();
+        }
+    }
+
+    /// The values have every length around that of a full page, and of one with an overflow page.
+    #[test]
+    fn measuring_finds_the_layout_without_generating_pages() {
+        let write = |mut writer: BoltWriter| {
+            let lengths = (0..300).chain(4000..4100).chain(8100..8200);
+            for (number, length) in (0_u32..).zip(lengths) {
+                writer.put(number.to_be_bytes(), vec![1; length]).unwrap();
+            }
+            writer.end_bucket("key").unwrap();
+            writer.end_bucket("empty").unwrap();
+            let mut pages = Vec::new();
+            (writer.finish(&mut pages).unwrap(), pages.len() as u64)
+        };
+        let (layout, written) = write(BoltWriter::default());
+        assert_eq!(layout.file_bytes(), FIRST_PAGES_BYTES + written);
+        assert_eq!(write(BoltWriter::measuring()), (layout, 0));
     }
 
     fn all(reader: &BoltReader, name: &str) -> Vec<(Vec<u8>, Vec<u8>)> {
