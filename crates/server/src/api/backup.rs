@@ -3,6 +3,8 @@
 use std::{io, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use futures_util::future::try_join;
+use ring::digest::{Context, SHA256};
 
 use crate::{
     api::access::{self, Caller},
@@ -102,42 +104,74 @@ fn failed(service: &Service, error: &io::Error) -> Failure {
     status::no_backup(error).into()
 }
 
-/// Sends the file and its checksum.
+/// Sends the file and its checksum. Each batch is hashed and sent while the next is generated.
 async fn send(
     service: &Arc<Service>,
     mut backup: Backup,
     responses: &ResponseSender,
 ) -> Result<(), Failure> {
     let mut scan = service.clients.background();
+    let mut framer = Framer { checksum: Context::new(&SHA256), remaining: backup.remaining() };
+    let mut batch = Bytes::new();
     while 0 < backup.remaining() {
         scan.resize(usize::try_from(backup.scan_bytes()).unwrap_or(usize::MAX));
-        let read = service.run_on(Lane::Bulk, NO_CONNECTION, move |service, _| {
-            let bytes = backup.read(CHUNK_BYTES).map_err(|error| failed(service, &error))?;
-            let mut remaining = backup.remaining() + bytes.len() as u64;
-            let mut frames = Vec::with_capacity(bytes.len() + CHUNK_BYTES);
-            for chunk in bytes.chunks(CHUNK_BYTES) {
-                remaining -= chunk.len() as u64;
-                frames.extend_from_slice(&encode(bytes.slice_ref(chunk), remaining)?);
-            }
-            Ok((backup, frames.into()))
+        let next = service.run_on(Lane::Bulk, NO_CONNECTION, move |service, _| {
+            let batch = backup.read(CHUNK_BYTES).map_err(|error| failed(service, &error))?;
+            Ok((backup, batch))
         });
-        let frames;
-        (backup, frames) = read.await?;
-        // The next batch is generated while the connection sends this one.
-        send_frames(service, frames, responses).await?;
+        ((backup, batch), framer) =
+            try_join(next, send_batch(service, framer, batch, responses)).await?;
     }
-    send_frames(service, encode(backup.checksum(), 0)?, responses).await
+    let framer = send_batch(service, framer, batch, responses).await?;
+    send_frames(service, framer.finish()?, responses).await
+}
+
+async fn send_batch(
+    service: &Arc<Service>,
+    mut framer: Framer,
+    batch: Bytes,
+    responses: &ResponseSender,
+) -> Result<Framer, Failure> {
+    if batch.is_empty() {
+        return Ok(framer);
+    }
+    let encoded = service.run_on(Lane::Bulk, NO_CONNECTION, move |_, _| {
+        let frames = framer.encode(&batch)?;
+        Ok((framer, frames))
+    });
+    let (framer, frames) = encoded.await?;
+    send_frames(service, frames, responses).await?;
+    Ok(framer)
+}
+
+/// Hashes the pages of a backup, and encodes them as messages.
+struct Framer {
+    checksum: Context,
+    /// The number of bytes that were not encoded yet, excluding the checksum.
+    remaining: u64,
+}
+
+impl Framer {
+    fn encode(&mut self, batch: &Bytes) -> Result<Bytes, Failure> {
+        let mut frames = Vec::with_capacity(batch.len() + CHUNK_BYTES);
+        for chunk in batch.chunks(CHUNK_BYTES) {
+            self.checksum.update(chunk);
+            self.remaining -= chunk.len() as u64;
+            grpc::append_response(&message(batch.slice_ref(chunk), self.remaining), &mut frames)?;
+        }
+        Ok(frames.into())
+    }
+
+    /// Encodes the last message, which has the checksum.
+    fn finish(self) -> Result<Bytes, Failure> {
+        let checksum = Bytes::copy_from_slice(self.checksum.finish().as_ref());
+        Ok(grpc::encode_response(&message(checksum, 0))?)
+    }
 }
 
 /// As in etcd, messages have no header, and `remaining_bytes` excludes the checksum.
-fn encode(blob: Bytes, remaining_bytes: u64) -> Result<Bytes, Failure> {
-    let version = API_VERSION.to_owned();
-    Ok(grpc::encode_response(&pb::SnapshotResponse {
-        header: None,
-        remaining_bytes,
-        blob,
-        version,
-    })?)
+fn message(blob: Bytes, remaining_bytes: u64) -> pb::SnapshotResponse {
+    pb::SnapshotResponse { header: None, remaining_bytes, blob, version: API_VERSION.to_owned() }
 }
 
 async fn send_frames(
@@ -155,7 +189,25 @@ async fn send_frames(
 
 #[cfg(test)]
 mod tests {
+    use prost::Message as _;
+
     use super::*;
+
+    #[test]
+    fn the_messages_count_down_and_end_with_the_checksum_of_all_batches() {
+        let pages = Bytes::from_iter((0..=250).cycle().take(3 * CHUNK_BYTES + 5));
+        let mut framer = Framer { checksum: Context::new(&SHA256), remaining: pages.len() as u64 };
+        let first = framer.encode(&pages.slice(..2 * CHUNK_BYTES)).unwrap();
+        let second = framer.encode(&pages.slice(2 * CHUNK_BYTES..)).unwrap();
+        let mut frames = Bytes::from([first, second, framer.finish().unwrap()].concat());
+        let mut file = Vec::new();
+        while let Some(frame) = grpc::split_frame(&mut frames) {
+            let message = pb::SnapshotResponse::decode(&frame[grpc::HEADER_LEN..]).unwrap();
+            file.extend_from_slice(&message.blob);
+            assert_eq!(message.remaining_bytes, pages.len().saturating_sub(file.len()) as u64);
+        }
+        assert!(file == [&pages[..], ring::digest::digest(&SHA256, &pages).as_ref()].concat());
+    }
 
     #[test]
     fn a_backup_that_can_never_fit_names_memory_as_the_cause() {

@@ -29,8 +29,15 @@ use crate::{
 /// Length of the checksum at the end.
 pub(crate) const CHECKSUM_BYTES: u64 = 32;
 
-/// The pages of one batch as they are generated, encoded and sent.
+/// Five copies of a batch: as it is generated, hashed, encoded, queued and sent.
 const BUFFER_BYTES: u64 = 6 << 20;
+
+/// Less than this is sent with the next batch. Generating and hashing overlap only if consecutive
+/// batches have similar sizes.
+const BATCH_BYTES_MIN: usize = 128 << 10;
+
+/// Suffices for the pages of a megabyte of typical records.
+const BATCH_CAPACITY: usize = 5 << 18;
 
 /// The leases and the auth records are copied, decoded, sorted and encoded as pages.
 const TABLE_COPIES: u64 = 10;
@@ -46,12 +53,11 @@ pub(crate) struct KeptLease {
     pub(crate) remaining_ttl: i64,
 }
 
-/// A backup file that is generated while it is read.
+/// The pages of a backup file, which are generated while they are read.
 pub(crate) struct Backup {
     keys: LiveKeys,
     pages: Pages,
     layout: Layout,
-    checksum: Context,
     /// Generated, but not yet returned.
     pending: Vec<u8>,
     remaining: u64,
@@ -89,7 +95,7 @@ impl Backup {
             .scan_keys(has_history, is_wanted, &mut |event, place| pages.put(&event, place))?;
         let layout = pages.finish(&keys, &mut Vec::new())?;
         let (pending, remaining) = (layout.first_pages(), layout.file_bytes());
-        Ok(Self { keys, pages, layout, checksum: Context::new(&SHA256), pending, remaining })
+        Ok(Self { keys, pages, layout, pending, remaining })
     }
 
     /// The number of unread bytes, excluding the checksum.
@@ -105,20 +111,15 @@ impl Backup {
                 break self.pending.len();
             }
             // Hold back the last chunk: only the call that ends the file may return its last byte.
-            if chunk_bytes < self.pending.len() {
+            if chunk_bytes.max(BATCH_BYTES_MIN) < self.pending.len() {
                 break (self.pending.len() - 1) / chunk_bytes * chunk_bytes;
             }
         };
-        let rest = self.pending.split_off(length);
-        let bytes = std::mem::replace(&mut self.pending, rest);
-        self.checksum.update(&bytes);
         self.remaining -= length as u64;
-        Ok(bytes.into())
-    }
-
-    /// Returns the checksum of all bytes that were read.
-    pub(crate) fn checksum(self) -> Bytes {
-        Bytes::copy_from_slice(self.checksum.finish().as_ref())
+        let mut rest = Vec::with_capacity(if self.remaining == 0 { 0 } else { BATCH_CAPACITY });
+        rest.extend_from_slice(&self.pending[length..]);
+        self.pending.truncate(length);
+        Ok(std::mem::replace(&mut self.pending, rest).into())
     }
 }
 
@@ -133,11 +134,10 @@ struct Pages {
 impl Pages {
     /// Appends the next pages to `out`. Returns the layout with the last of them.
     fn generate(&mut self, keys: &mut LiveKeys, out: &mut Vec<u8>) -> io::Result<Option<Layout>> {
-        if keys.next_batch(&mut |event, place| self.put(&event, place))? {
-            self.encoder.writer.drain_into(out);
-            return Ok(None);
-        }
-        self.finish(keys, out).map(Some)
+        self.encoder.writer.swap_output(out);
+        let has_more = keys.next_batch(&mut |event, place| self.put(&event, place));
+        self.encoder.writer.swap_output(out);
+        if has_more? { Ok(None) } else { self.finish(keys, out).map(Some) }
     }
 
     fn put(&mut self, event: &StoredEvent<'_>, place: u32) -> io::Result<()> {
@@ -285,5 +285,44 @@ pub(crate) fn checksum_of(file: &File, length: u64) -> io::Result<Vec<u8>> {
             0 => return Ok(sum.finish().as_ref().to_vec()),
             count => sum.update(&chunk[..count]),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kontiki_store::{PutRequest, Request, Store, StoreCommand, StoreOptions};
+
+    use super::*;
+
+    #[test]
+    fn the_batches_add_up_to_the_file_that_one_pass_encodes() {
+        const CHUNK_BYTES: usize = 32 << 10;
+        let options = StoreOptions { background: false, ..StoreOptions::default() };
+        let store = Store::in_memory(options).unwrap();
+        for (index, length) in (1..).zip((0..20_000).step_by(50)) {
+            let key = format!("k{}", index % 350).into();
+            let put = PutRequest { key, value: vec![7; length].into(), ..Default::default() };
+            let command = StoreCommand::Request(Request::Put(put));
+            store.apply_commands(&[(index, 1, command)], (index, 1)).unwrap();
+        }
+        let snapshot = store.snapshot().unwrap();
+        let mut backup = Backup::prepare(&snapshot, false, &|| true).unwrap();
+        let mut batches = Vec::new();
+        while 0 < backup.remaining() {
+            batches.push(backup.read(CHUNK_BYTES).unwrap());
+        }
+        assert!(2 < batches.len());
+        assert!(batches.iter().rev().skip(1).all(|batch| batch.len().is_multiple_of(CHUNK_BYTES)));
+
+        let mut encoder = Encoder::default();
+        snapshot.scan_keys(false, &|| true, &mut |event, sub| encoder.put(&event, sub)).unwrap();
+        let mut pages = Vec::new();
+        let layout = encoder.finish(
+            backup.pages.position,
+            &BTreeMap::new(),
+            &AuthTable::default(),
+            &mut pages,
+        );
+        assert!(batches.concat() == [layout.unwrap().first_pages(), pages].concat());
     }
 }

@@ -129,6 +129,11 @@ impl BoltWriter {
         out.append(&mut self.out);
     }
 
+    /// Exchanges the buffer to which finished pages are appended.
+    pub(crate) fn swap_output(&mut self, out: &mut Vec<u8>) {
+        std::mem::swap(&mut self.out, out);
+    }
+
     /// Moves the last pages to `out`.
     pub(crate) fn finish(mut self, out: &mut Vec<u8>) -> io::Result<Layout> {
         let mut buckets = std::mem::take(&mut self.buckets);

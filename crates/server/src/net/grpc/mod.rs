@@ -238,6 +238,15 @@ pub(crate) fn encode_response<M: Message>(answer: &M) -> Result<Bytes, Status> {
     encode(answer, RESPONSE_BYTES_MAX)
 }
 
+/// Like [`encode_response`], but appends the frame to `frames`.
+pub(crate) fn append_response<M: Message>(message: &M, frames: &mut Vec<u8>) -> Result<(), Status> {
+    let prefix = length_prefix(message.encoded_len(), RESPONSE_BYTES_MAX)?;
+    frames.put_u8(0);
+    frames.put_u32(prefix);
+    message.encode(frames).expect("the buffer grows as needed");
+    Ok(())
+}
+
 /// A response message, which may already be partly encoded.
 pub(crate) trait IntoFrame {
     /// Like [`encode_response`].
