@@ -32,6 +32,12 @@ pub(crate) const FIRST_PAGES_BYTES: u64 = FIRST_PAGE * PAGE_SIZE as u64;
 /// Bounds recursion. With a fan-out of at least two, no valid tree is deeper.
 const DEPTH_MAX: usize = 40;
 
+/// Neighboring children of a branch are read together, up to this size.
+const RUN_BYTES_MAX: usize = 128 << 10;
+
+/// A run may skip this many pages between two children.
+const RUN_GAP_MAX: u64 = 3;
+
 /// The root page and size of a finished file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Layout {
@@ -344,20 +350,57 @@ impl BoltReader {
     }
 
     fn walk(&self, id: u64, depth: usize, visit: &mut Visitor<'_>) -> io::Result<()> {
-        if self.pages <= id || DEPTH_MAX < depth {
-            return Err(invalid_data("reference to a missing page"));
+        self.walk_all(&[id], depth, visit)
+    }
+
+    /// Visits the trees below `ids`. A read for each page would cost more than its decoding.
+    fn walk_all(&self, ids: &[u64], depth: usize, visit: &mut Visitor<'_>) -> io::Result<()> {
+        let run_pages_max = (RUN_BYTES_MAX / self.page_bytes) as u64;
+        let mut pages = Vec::new();
+        let mut rest = ids;
+        while let Some(&first) = rest.first() {
+            let is_near = |pair: &&[u64]| {
+                pair[0] < pair[1]
+                    && pair[1] - pair[0] - 1 <= RUN_GAP_MAX
+                    && pair[1] - first < run_pages_max
+            };
+            let run;
+            (run, rest) = rest.split_at(1 + rest.windows(2).take_while(is_near).count());
+            let last = run[run.len() - 1];
+            if self.pages <= last || DEPTH_MAX < depth {
+                return Err(invalid_data("reference to a missing page"));
+            }
+            // Keeping the length saves clearing the bytes again.
+            pages.resize(self.bytes_of(last - first + 1)?, 0);
+            self.file.read_exact_at(&mut pages, first * self.page_bytes as u64)?;
+            for &id in run {
+                let page = self.page_in(&mut pages, first, id)?;
+                self.elements(page, depth, visit)?;
+            }
         }
-        let at = id * self.page_bytes as u64;
-        let mut page = vec![0; self.page_bytes];
-        self.file.read_exact_at(&mut page, at)?;
-        let overflow = u64::from(u32::from_le_bytes(number(&page, 12)?));
+        Ok(())
+    }
+
+    /// Returns page `id` of `pages`, which start at page `first`. Appends any missing overflow pages.
+    fn page_in<'a>(&self, pages: &'a mut Vec<u8>, first: u64, id: u64) -> io::Result<&'a [u8]> {
+        let start = self.bytes_of(id - first)?;
+        let overflow = u64::from(u32::from_le_bytes(number(pages, start + 12)?));
         if self.pages - id <= overflow {
             return Err(invalid_data("page extends past the end of the file"));
         }
-        let length = usize::try_from(overflow + 1).unwrap_or(usize::MAX) * self.page_bytes;
-        page.resize(length, 0);
-        self.file.read_exact_at(&mut page[self.page_bytes..], at + self.page_bytes as u64)?;
-        self.elements(&page, depth, visit)
+        let end = self.bytes_of(id - first + overflow + 1)?;
+        let known = pages.len();
+        if known < end {
+            pages.resize(end, 0);
+            let at = first * self.page_bytes as u64 + known as u64;
+            self.file.read_exact_at(&mut pages[known..], at)?;
+        }
+        Ok(&pages[start..end])
+    }
+
+    /// The size of some of the file's pages.
+    fn bytes_of(&self, pages: u64) -> io::Result<usize> {
+        usize::try_from(pages * self.page_bytes as u64).map_err(io::Error::other)
     }
 
     fn elements(&self, page: &[u8], depth: usize, visit: &mut Visitor<'_>) -> io::Result<()> {
@@ -368,6 +411,7 @@ impl BoltReader {
             end.map(|end| &page[from..end])
                 .ok_or_else(|| invalid_data("key-value pair overflows its page"))
         };
+        let mut children = Vec::new();
         for element in (0..count).map(|number| HEADER_BYTES + number * ELEMENT_BYTES) {
             match kind {
                 LEAF => {
@@ -375,14 +419,11 @@ impl BoltReader {
                     let (key, value) = (size(page, element + 8)?, size(page, element + 12)?);
                     visit(slice(key_at, key)?, slice(key_at.saturating_add(key), value)?)?;
                 }
-                BRANCH => {
-                    let child = u64::from_le_bytes(number(page, element + 8)?);
-                    self.walk(child, depth + 1, visit)?;
-                }
+                BRANCH => children.push(u64::from_le_bytes(number(page, element + 8)?)),
                 _ => return Err(invalid_data("invalid page type")),
             }
         }
-        Ok(())
+        self.walk_all(&children, depth + 1, visit)
     }
 }
 
@@ -497,6 +538,21 @@ mod tests {
         assert_eq!(all(&reader, "key"), many);
         assert_eq!(all(&reader, "empty"), []);
         assert_eq!(all(&reader, "other"), []);
+    }
+
+    /// Leaves of up to six pages end inside a run, at its end, and before a gap.
+    #[test]
+    fn leaves_with_overflow_pages_are_read_in_runs() {
+        let pairs: Vec<_> = (0..=u8::MAX)
+            .map(|number| {
+                (vec![number], vec![number; 3000 + usize::from(number / 9 % 6) * PAGE_BYTES])
+            })
+            .collect();
+        let mut writer = BoltWriter::default();
+        pairs.iter().for_each(|(key, value)| writer.put(key, value).unwrap());
+        writer.end_bucket("key").unwrap();
+        let (file, length) = finish(writer);
+        assert!(all(&BoltReader::new(file, length).unwrap(), "key") == pairs);
     }
 
     /// Backup files are untrusted input.
