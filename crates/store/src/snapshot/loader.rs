@@ -1,11 +1,14 @@
-//! Fills a new store from a backup, while its background thread writes the earlier keys.
+//! Fills a new store from a backup, while its threads index and write the earlier keys.
 
 use std::io;
 
 use crate::{
     error::Fatal,
     leases::Lease,
-    snapshot::restore::{REVISION_MAX, RestoreError, check_event},
+    snapshot::{
+        frame_writer::{Frame, FrameWriter},
+        restore::{REVISION_MAX, RestoreError, check_event},
+    },
     storage::{
         compression,
         history::StoredEvent,
@@ -36,6 +39,8 @@ pub(super) fn check_size(what: &str, bytes: u64) -> io::Result<()> {
 /// Loading is not atomic. Discard the store's directory unless [`finish`](Self::finish) succeeds.
 #[derive(Debug)]
 pub struct StoreLoader {
+    /// Dropped before the store.
+    writer: FrameWriter,
     store: Store,
     revision: i64,
     compact_revision: i64,
@@ -43,10 +48,7 @@ pub struct StoreLoader {
     applied: (u64, u64),
     compresses: bool,
     last: Revision,
-    /// The events of the next frame, with the lengths of their keys and values in `bytes`.
-    events: Vec<(Event<'static>, usize, usize)>,
-    bytes: Vec<u8>,
-    memory_bytes: u64,
+    next: Frame,
 }
 
 impl StoreLoader {
@@ -75,17 +77,15 @@ impl StoreLoader {
             state.tables.set_lease(id, Some(Lease { id, ttl, renewed_at: BEGIN.0 }));
         }
         check_size("the lease table", state.tables.listing_bytes()).map_err(RestoreError::Read)?;
-        let (last, events, bytes) = Default::default();
         Ok(Self {
+            writer: FrameWriter::new(&shared),
             store,
             revision,
             compact_revision: revision,
             applied: BEGIN,
             compresses: false,
-            last,
-            events,
-            bytes,
-            memory_bytes: 0,
+            last: Revision::default(),
+            next: Frame::default(),
         })
     }
 
@@ -113,8 +113,7 @@ impl StoreLoader {
     /// recent ones. Those can be many, because a revision is stored at once.
     #[must_use]
     pub fn memory_bytes(&self) -> u64 {
-        let buffered = size_of_val(&self.events[..]) + self.bytes.len();
-        self.memory_bytes + 2 * buffered as u64 // storing copies the buffers
+        self.writer.memory_bytes() + self.next.memory_bytes()
     }
 
     /// Adds an event, in order of revision and then of sub revision. Version 0 is a deletion.
@@ -129,18 +128,14 @@ impl StoreLoader {
         // As in a store that has applied them, the events that a watch delivers together share a frame.
         let main = event.version.at.main;
         let is_boundary = self.last.main < main || main <= self.compact_revision;
-        if is_boundary && BUFFER_BYTES <= self.bytes.len() {
+        if is_boundary && BUFFER_BYTES <= self.next.data_bytes() {
             self.end_frame()?;
         }
         self.last = event.version.at;
         let compressed =
             self.compresses.then(|| compression::compress(event.key, event.value)).flatten();
         let value = compressed.as_deref().unwrap_or(event.value);
-        self.bytes.extend_from_slice(event.key);
-        self.bytes.extend_from_slice(value);
-        let header =
-            Event { is_compressed: compressed.is_some(), ..Event::plain(event.version, &[], &[]) };
-        self.events.push((header, event.key.len(), value.len()));
+        self.next.push(&Event { value, is_compressed: compressed.is_some(), ..event });
         Ok(())
     }
 
@@ -151,6 +146,7 @@ impl StoreLoader {
     /// Fails if the disk fails or is full.
     pub fn finish(mut self) -> Result<Loaded, RestoreError> {
         self.end_frame()?;
+        self.writer.wait()?;
         let shared = self.store.shared();
         let mut state = shared.write_state()?;
         (state.position.applied_index, state.position.applied_term) = self.applied;
@@ -168,26 +164,7 @@ impl StoreLoader {
     }
 
     fn end_frame(&mut self) -> Result<(), Fatal> {
-        let shared = self.store.shared();
-        let mut state = shared.write_state()?;
-        state.tail.begin();
-        let mut rest = &self.bytes[..];
-        for (header, key_len, value_len) in self.events.drain(..) {
-            let (key, value) = rest[..key_len + value_len].split_at(key_len);
-            rest = &rest[key_len + value_len..];
-            let location = state.tail.push(&Event { key, value, ..header });
-            state.index.replay(key, &header.version, location);
-        }
-        self.bytes.clear();
-        state.position.revision = state.position.revision.max(self.last.main);
-        state.end_frame();
-        self.memory_bytes = state.memory_bytes();
-        let pending = state.tail.bytes();
-        drop(state);
-        shared.wake_writer(pending);
-        if shared.options.pending_bytes_max < pending {
-            shared.flush()?;
-        }
+        self.writer.write(self.store.shared(), &mut self.next)?;
         self.check_space()
     }
 

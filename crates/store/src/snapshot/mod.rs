@@ -18,6 +18,7 @@
 pub(crate) mod changes;
 mod cursor;
 pub(crate) mod empty;
+mod frame_writer;
 mod indexer;
 pub(crate) mod latest;
 pub(crate) mod live_keys;

@@ -72,3 +72,33 @@ fn a_large_revision_counts_as_memory_before_it_ends() {
     }
     assert!(1_000_000 < loader.memory_bytes());
 }
+
+#[test]
+fn a_loader_with_threads_stores_the_same_state() {
+    let load = |background| {
+        let disk = MemoryDisk::default();
+        let options = StoreOptions { background, segment_bytes: 256 << 10, ..quiet() };
+        let store = Store::open_on(Arc::new(disk.clone()), Path::new("/kv"), options).unwrap();
+        let mut loader = StoreLoader::new(store, 2_000, []).unwrap();
+        for revision in 2..=2_000_i64 {
+            let key = revision.to_be_bytes();
+            loader.put(kontiki_store::StoredEvent::new(&key, &[7; 1_000], revision), 0).unwrap();
+        }
+        (loader.finish().unwrap(), open(&disk))
+    };
+    let (expected, source) = load(false);
+    let (result, loaded) = load(true);
+    assert_eq!(result.digest, expected.digest);
+    assert_eq!(loaded.key_count(), 1_999);
+    assert_equal(&loaded, &source);
+}
+
+#[test]
+fn a_frame_counts_as_memory_while_another_thread_stores_it() {
+    let disk = Arc::new(MemoryDisk::default());
+    let store = Store::open_on(disk, Path::new("/kv"), StoreOptions::default()).unwrap();
+    let mut loader = StoreLoader::new(store, 3, []).unwrap();
+    loader.put(kontiki_store::StoredEvent::new(b"large", &vec![7; 1 << 20], 2), 0).unwrap();
+    loader.put(kontiki_store::StoredEvent::new(b"small", b"", 3), 0).unwrap();
+    assert!(1 << 20 < loader.memory_bytes());
+}
