@@ -11,7 +11,8 @@
 //!
 //! Values stay on disk until they are read, so a restore needs only the memory of the index. The
 //! index is built in event order. Sorting the events first would be faster, but would hold them in
-//! memory twice. Each segment is copied in blocks, and then verified and indexed from its file.
+//! memory twice. Each segment is copied in blocks, and then verified and indexed from its file while
+//! the next one is copied.
 
 use std::{io, sync::Arc};
 
@@ -29,6 +30,7 @@ use crate::{
         files::{DurableMark, Files, Format},
         frame::{FRAME_HEADER_BYTES, FrameHeader, HeaderAt, Position},
         location::Location,
+        parallel,
         record::{Event, Revision, decode},
         recovery::Opened,
         segment::{
@@ -225,10 +227,9 @@ fn build(
         position: Position::default(),
         frames: 0,
         has_compressed: false,
-        sync: BackgroundSync::default(),
     };
     let built = builder
-        .read_all(&mut input, count)
+        .read_all(&mut input, count, old.options.background)
         .and_then(|()| builder.index_remaining_keys())
         .and_then(|()| builder.finish((position, at), old.options.clone()));
     if built.is_err() {
@@ -330,56 +331,32 @@ impl Fields<'_> {
     }
 }
 
-/// Builds a state from events in revision order.
-struct Builder {
+/// Copies the segments of a stream to new files.
+struct Copier {
     files: Files,
-    indexer: Indexer,
-    memory_bytes_max: u64,
-    tables: Tables,
-    segments: Segments,
-    /// The position at the end of the snapshot.
-    upto: Position,
-    last: Revision,
-    /// The last segment and frame read, and the position after that frame.
     last_seq: u64,
-    frame_seq: u64,
-    position: Position,
-    frames: u64,
-    has_compressed: bool,
     sync: BackgroundSync,
 }
 
-impl Builder {
-    fn read_all(&mut self, input: &mut Input<'_>, count: u32) -> Result<(), RestoreError> {
-        for number in 1..=count {
-            let [kind] = input.array()?;
-            if kind != SEGMENT {
-                return Err(RestoreError::Damaged("unknown section kind"));
-            }
-            self.segment(input, number)?;
-        }
-        let [kind] = input.array()?;
-        if kind != END {
-            return Err(RestoreError::Damaged("end marker is missing"));
-        }
-        if u64::from_le_bytes(input.array()?) != self.frames || self.position != self.upto {
-            return Err(RestoreError::Damaged("frames are missing"));
-        }
-        let crc = input.crc;
-        if u32::from_le_bytes(input.array()?) != crc {
-            return Err(RestoreError::Damaged("checksum mismatch"));
-        }
-        input.end()
-    }
+/// A segment whose frames are not verified yet.
+struct Copied {
+    number: u32,
+    segment: Segment,
+    end: u64,
+}
 
-    /// Copies one segment from the stream to a new file.
-    fn segment(&mut self, input: &mut Input<'_>, number: u32) -> Result<(), RestoreError> {
+impl Copier {
+    fn segment(&mut self, input: &mut Input<'_>, number: u32) -> Result<Copied, RestoreError> {
+        let [kind] = input.array()?;
+        if kind != SEGMENT {
+            return Err(RestoreError::Damaged("unknown section kind"));
+        }
         let header: [u8; SEGMENT_HEADER_BYTES] = input.array()?;
         let header = SegmentHeader::decode(&header).map_err(|version| match version {
             Some(found) => RestoreError::Version { found },
             None => RestoreError::Damaged("segment header checksum mismatch"),
         })?;
-        if header.seq != self.last_seq + 1 || header.prev_frame_seq != self.frame_seq {
+        if header.seq != self.last_seq + 1 {
             return Err(RestoreError::Damaged("a segment is missing"));
         }
         if NUMBER_MAX < header.last_seq || GENERATION_MAX < header.generation {
@@ -392,10 +369,8 @@ impl Builder {
         let end = self.copy(input, &segment, len)?;
         // The disk completes this segment while it is being indexed.
         self.sync.restart(&*segment.file).map_err(failed)?;
-        self.scan(number, &segment, end)?;
         self.last_seq = header.last_seq;
-        self.segments.insert(number, SegmentUsage::on_disk(Arc::new(segment), end));
-        Ok(())
+        Ok(Copied { number, segment, end })
     }
 
     /// Writes the next `len` bytes of the stream to a new segment, and returns its end.
@@ -417,6 +392,73 @@ impl Builder {
             }
         }
         Ok(end)
+    }
+}
+
+/// Builds a state from events in revision order.
+struct Builder {
+    files: Files,
+    indexer: Indexer,
+    memory_bytes_max: u64,
+    tables: Tables,
+    segments: Segments,
+    /// The position at the end of the snapshot.
+    upto: Position,
+    last: Revision,
+    /// The last segment and frame read, and the position after that frame.
+    last_seq: u64,
+    frame_seq: u64,
+    position: Position,
+    frames: u64,
+    has_compressed: bool,
+}
+
+impl Builder {
+    /// Copies and indexes all segments, and makes their contents durable.
+    fn read_all(
+        &mut self,
+        input: &mut Input<'_>,
+        count: u32,
+        has_threads: bool,
+    ) -> Result<(), RestoreError> {
+        let mut copier =
+            Copier { files: self.files.clone(), last_seq: 0, sync: BackgroundSync::default() };
+        let mut previous = None;
+        for number in 1..=count {
+            let (added, copied) = parallel::join(
+                has_threads && previous.is_some(),
+                || previous.map_or(Ok(()), |copied| self.add(copied)),
+                || copier.segment(input, number),
+            );
+            // An earlier segment's error takes precedence, whichever thread is faster.
+            added?;
+            previous = Some(copied?);
+        }
+        previous.map_or(Ok(()), |copied| self.add(copied))?;
+        let [kind] = input.array()?;
+        if kind != END {
+            return Err(RestoreError::Damaged("end marker is missing"));
+        }
+        if u64::from_le_bytes(input.array()?) != self.frames || self.position != self.upto {
+            return Err(RestoreError::Damaged("frames are missing"));
+        }
+        let crc = input.crc;
+        if u32::from_le_bytes(input.array()?) != crc {
+            return Err(RestoreError::Damaged("checksum mismatch"));
+        }
+        input.end()?;
+        Ok(copier.sync.wait().map_err(failed)?)
+    }
+
+    /// Verifies, indexes and adopts the next segment.
+    fn add(&mut self, Copied { number, segment, end }: Copied) -> Result<(), RestoreError> {
+        if segment.header.prev_frame_seq != self.frame_seq {
+            return Err(RestoreError::Damaged("a segment is missing"));
+        }
+        self.scan(number, &segment, end)?;
+        self.last_seq = segment.header.last_seq;
+        self.segments.insert(number, SegmentUsage::on_disk(Arc::new(segment), end));
+        Ok(())
     }
 
     /// Repeats the scan of all segments for the keys that the first pass had no memory for.
@@ -502,7 +544,6 @@ impl Builder {
         (position, at): (Position, (u64, u64)),
         options: StoreOptions,
     ) -> Result<Opened, RestoreError> {
-        self.sync.wait().map_err(failed)?;
         let position = Position { applied_index: at.0, applied_term: at.1, ..position };
         let next = self.segments.iter().next_back().map_or(1, |(number, _)| number + 1);
         let last = (self.frame_seq, self.position);

@@ -190,6 +190,37 @@ fn a_truncated_or_corrupt_snapshot_is_rejected() {
     store.restore(at, &mut &bytes[..]).unwrap();
 }
 
+#[test]
+fn a_segment_is_verified_while_the_next_one_is_copied() {
+    /// The offset of the first segment's frames, which follow their length.
+    const FRAMES: usize = 125;
+    let source = open(&MemoryDisk::default());
+    for number in 0..40 {
+        apply_put(&source, &format!("k{}", number % 30), &"v".repeat(1000));
+        source.flush().unwrap();
+    }
+    let bytes = written(&source);
+    let length = u64::from_le_bytes(*bytes[..FRAMES].last_chunk().unwrap());
+    let end = FRAMES + usize::try_from(length).unwrap();
+    assert!(2 * end < bytes.len(), "the snapshot has several segments");
+
+    let disk = MemoryDisk::default();
+    let store = Store::open_on(Arc::new(disk.clone()), Path::new(DIR), StoreOptions::default());
+    let store = store.unwrap();
+    let mut corrupt = bytes[..end + 100].to_vec();
+    let rejected = store.restore(source.applied(), &mut &corrupt[..]);
+    assert!(matches!(rejected, Err(RestoreError::Truncated)), "{rejected:?}");
+    corrupt[end - 1] ^= 1;
+    let rejected = store.restore(source.applied(), &mut &corrupt[..]);
+    assert!(matches!(rejected, Err(RestoreError::Damaged(_))), "{rejected:?}");
+
+    store.restore(source.applied(), &mut &bytes[..]).unwrap();
+    assert_eq!(store.hash_kv(0).unwrap(), source.hash_kv(0).unwrap());
+    drop(store);
+    let restarted = open(&disk.crash(|_, _| false));
+    assert_eq!(restarted.hash_kv(0).unwrap(), source.hash_kv(0).unwrap());
+}
+
 /// An unsupported version and an unknown section kind have specific errors.
 #[test]
 fn an_unsupported_snapshot_format_is_reported() {
