@@ -2,7 +2,7 @@
 
 use std::{net::TcpListener, path::Path, sync::Arc};
 
-use kontiki::{Compaction, GroupError, Host, Raft, Typed, groups::GroupId};
+use kontiki::{Compaction, GroupError, Host, LogOptions, Raft, Typed, groups::GroupId};
 
 use crate::{
     Library, Outcome, SNAPSHOT_BYTES,
@@ -42,6 +42,10 @@ pub async fn start(setup: &Setup, dir: &Path, listener: TcpListener) -> Outcome<
         .peers((1_u64..).zip(setup.addresses.iter().map(ToString::to_string)))
         .listener(listener)
         .compaction(compaction)
+        // A host recycles only while 16 segments of this size are free, and the slow disks are small.
+        .log_options(LogOptions { segment_bytes: 16 << 20, ..LogOptions::default() })
+        // Otherwise, the large commands of the warm-up would be too few for any group to purge.
+        .tune(|config| config.purge_entries_min /= GROUPS as u64)
         .machines(KIND, open)
         .start()
         .await?;
