@@ -2,6 +2,7 @@
 
 use std::{cell::RefCell, collections::BTreeMap, rc::Rc, time::Duration};
 
+use futures_util::future::try_join_all;
 use kontiki::db::Rules;
 use kontiki_sim::{Dice, Draws, Stream};
 use kontiki_sqlite::{
@@ -9,12 +10,10 @@ use kontiki_sqlite::{
     sql::{Batch, Error, Link},
 };
 use serde_json::Value;
-use tokio::time::sleep;
 
 use super::{node::Release, seeds, simulate, world::World};
 
 type Sql = kontiki_sqlite::sql::Sql;
-type Rows = Result<Vec<Value>, String>;
 
 /// Each kind of write has a table that only it changes.
 const SCHEMA: &str = "
@@ -30,8 +29,9 @@ const SCHEMA: &str = "
     CREATE TRIGGER choose INSTEAD OF INSERT ON chosen BEGIN INSERT INTO texts VALUES (NEW.id, 'x'); END";
 
 const MIGRATIONS: [&str; 2] = [
-    "DROP VIEW chosen; CREATE VIEW chosen AS SELECT id FROM children; INSERT INTO late VALUES (0)",
-    "CREATE TRIGGER noted AFTER INSERT ON tickets BEGIN INSERT INTO late VALUES (NEW.id); END",
+    "DROP VIEW chosen; CREATE VIEW chosen AS SELECT id FROM children; INSERT INTO late (id) VALUES (0);
+     CREATE TRIGGER choose INSTEAD OF INSERT ON chosen BEGIN DELETE FROM texts WHERE id = NEW.id; END",
+    "CREATE TRIGGER noted AFTER INSERT ON tickets BEGIN INSERT INTO late (id) VALUES (NEW.id); END",
 ];
 
 const QUERIES: [&str; 11] = [
@@ -43,11 +43,12 @@ const QUERIES: [&str; 11] = [
     "SELECT rowid, text FROM words('raft') ORDER BY rowid",
     "SELECT count(*) FROM words_docsize",
     "SELECT text FROM texts WHERE id IN (SELECT value FROM json_each('[1, 2, 3]')) ORDER BY id",
-    "SELECT count(*) FROM late",
+    "SELECT * FROM late ORDER BY rowid",
     "SELECT count(*) FROM sqlite_schema",
     "SELECT count(*) FROM orphans",
 ];
 
+/// Each is valid on every schema, because an invalid one would wait for the pending migration.
 fn statement(rng: &mut Draws) -> String {
     let [id, other] = [rng.below(5), rng.below(5)];
     match rng.below(32) {
@@ -62,15 +63,16 @@ fn statement(rng: &mut Draws) -> String {
         22..24 => "INSERT INTO words (words) VALUES ('rebuild')".to_owned(),
         24..26 => format!("INSERT INTO chosen VALUES ({id})"),
         26 => format!("WITH old(id) AS (SELECT {id}) DELETE FROM tickets WHERE name IN old"),
-        27 => "ALTER TABLE orphans RENAME TO moved".to_owned(),
-        28..30 => "ALTER TABLE moved RENAME TO orphans".to_owned(),
-        30 => format!("CREATE INDEX late_{id} ON late (id)"),
+        27 => format!("CREATE INDEX IF NOT EXISTS late_{id} ON late (id)"),
+        28 => format!("DROP INDEX IF EXISTS late_{id}"),
+        29 => format!("INSERT INTO late (id) VALUES ({id})"),
+        30 => "UPDATE sqlite_sequence SET seq = seq + 1".to_owned(),
         _ => "INSERT OR FAIL INTO parents VALUES (8, 8), (8, 8)".to_owned(),
     }
 }
 
 /// The latest result of each watch, by its node, its query and its copy. Node 0 stands for a client.
-type Seen = Rc<RefCell<BTreeMap<(u64, usize, u8), Rows>>>;
+type Seen = Rc<RefCell<BTreeMap<(u64, usize, u8), Option<Vec<Value>>>>>;
 
 #[test]
 fn a_watch_reaches_each_result_that_polling_finds() {
@@ -114,8 +116,10 @@ async fn run(seed: u64) {
                 compare(&mut world, &seen).await;
             }
         }
-        let version = world.raft(1).database_status().version;
-        assert_eq!(version as usize, release.migrations.len());
+        let raft = world.raft(1);
+        let has_migrated = || raft.database_status().version as usize == release.migrations.len();
+        world.run_until("the migration", |_| has_migrated()).await;
+        compare(&mut world, &seen).await;
     }
 }
 
@@ -129,17 +133,12 @@ fn start_watches(
         for copy in 0..2 {
             let seen = Rc::clone(seen);
             let db = db.clone();
-            seen.borrow_mut().insert((node, query, copy), Err("it has not run".to_owned()));
+            seen.borrow_mut().insert((node, query, copy), None);
             world.clients.push(Box::pin(async move {
                 let mut watch = db.watch(sql, ()).unwrap();
                 loop {
-                    let rows = watch.next().await.map_err(|error| error.to_string());
-                    let has_failed = rows.is_err();
-                    seen.borrow_mut().insert((node, query, copy), rows);
-                    if has_failed {
-                        sleep(Duration::from_millis(200)).await;
-                        watch = db.watch(sql, ()).unwrap();
-                    }
+                    let rows = watch.next().await.unwrap();
+                    seen.borrow_mut().insert((node, query, copy), Some(rows));
                 }
             }));
         }
@@ -179,18 +178,14 @@ async fn write(world: &mut World<Sql>, rng: &mut Draws) {
 /// Nothing is written meanwhile, so a missed change never arrives.
 async fn compare(world: &mut World<Sql>, seen: &Seen) {
     let db = world.processes[&1].handle.clone();
-    let poll = async {
-        loop {
-            let queries = QUERIES.map(|sql| db.query::<Value>(sql, ()));
-            let expected = futures_util::future::join_all(queries).await;
-            let is_current = |(key, rows): (&(u64, usize, u8), &Rows)| {
-                rows.as_ref().ok() == expected[key.1].as_ref().ok()
-            };
-            if seen.borrow().iter().all(is_current) {
-                return;
-            }
-            sleep(Duration::from_millis(100)).await;
-        }
+    let queries = try_join_all(QUERIES.map(|sql| db.query::<Value>(sql, ())));
+    let expected = world.run("polling", queries).await.unwrap();
+    let outdated = || {
+        let mut seen = seen.borrow().clone();
+        seen.retain(|(_, query, _), rows| rows.as_ref() != Some(&expected[*query]));
+        seen
     };
-    world.run("the watches", poll).await;
+    let deadline = world.now + Duration::from_secs(20);
+    world.run_until("the watches", |world| outdated().is_empty() || deadline < world.now).await;
+    assert_eq!(outdated(), BTreeMap::new(), "polling has found {expected:?}");
 }
