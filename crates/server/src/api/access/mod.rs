@@ -16,6 +16,7 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
+use bytes::Bytes;
 use http::HeaderMap;
 use kontiki_store::Outcome;
 
@@ -217,8 +218,8 @@ pub(crate) struct Permit {
     is_admitted: bool,
     /// Whether a read barrier has passed that began after the request had arrived.
     has_barrier: bool,
-    /// The version of the auth table that has admitted the request before its read barrier.
-    provisional_at: Option<i64>,
+    /// Set until the read barrier of an admitted request. It has the secret that has verified the token.
+    provisional: Option<Bytes>,
     audit: Option<Box<Audit>>,
 }
 
@@ -232,7 +233,7 @@ impl Permit {
             import: None,
             is_admitted: false,
             has_barrier: false,
-            provisional_at: None,
+            provisional: None,
             audit: Audit::begin(service, message),
         }
     }
@@ -248,7 +249,7 @@ impl Permit {
             && state.table.is_enabled
             && service.readiness.is_ready();
         if is_eligible && self.check(service, &state).is_ok() {
-            self.provisional_at = Some(state.version);
+            self.provisional = Some(state.table.secret.clone());
             self.is_admitted = true;
         } else {
             self.identity.take(); // the table after the barrier decides
@@ -258,16 +259,16 @@ impl Permit {
 
     /// Whether no data may be sent until [`settle`](Self::settle) has succeeded.
     pub(crate) fn is_provisional(&self) -> bool {
-        self.provisional_at.is_some()
+        self.provisional.is_some()
     }
 
     /// Completes a provisional admission. Call it after a barrier that began after the request.
     pub(crate) fn settle(&mut self, service: &Service) -> Result<(), Failure> {
-        if self.provisional_at.take() == Some(service.auth.state().version) {
-            return Ok(());
+        // A token that has only expired since must not be verified again.
+        if self.provisional.take().is_some_and(|secret| secret != service.auth.state().table.secret)
+        {
+            self.identity.take();
         }
-        // The token was verified with a stale table, whose signing key may have been replaced.
-        self.identity.take();
         self.recheck(service)
     }
 

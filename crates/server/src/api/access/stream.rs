@@ -42,16 +42,17 @@ impl<M: Message + Default> StreamRequests<M> {
     }
 
     /// Like [`admit`](super::admit), for the request that [`next`](Self::next) has returned last.
-    /// The permit may be [provisional](Permit::is_provisional).
+    /// The permit is [provisional](Permit::is_provisional) only if it `may_be_provisional`.
     pub(crate) async fn admit(
         &mut self,
         service: &Service,
         caller: &Caller,
         message: &impl Guarded,
+        may_be_provisional: bool,
     ) -> Result<Permit, Failure> {
         let mut permit = Permit::new(service, caller, message);
         permit.has_barrier = self.has_barrier;
-        if permit.admit_provisionally(service) {
+        if may_be_provisional && permit.admit_provisionally(service) {
             permit.record(None);
             return Ok(permit);
         }

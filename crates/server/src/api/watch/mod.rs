@@ -557,7 +557,14 @@ impl Session {
             self.reject(Refusal::Compacted.message());
             return Ok(());
         }
-        let permit = match requests.admit(&self.service, &self.caller, &request).await {
+        // A steady flow of requests must delay neither the provisional watchers nor a progress response.
+        let may_be_provisional = request.start_revision != 0 && !self.wants_progress;
+        while !may_be_provisional && !self.provisional.is_empty() {
+            let passed = self.provisional.pass_barrier(&self.service).await;
+            self.on_barrier(passed).await?;
+        }
+        let admitted = requests.admit(&self.service, &self.caller, &request, may_be_provisional);
+        let permit = match admitted.await {
             Ok(permit) => Box::new(permit),
             Err(failure) => {
                 self.reject(&denial(&failure).ok_or(failure)?);

@@ -9,7 +9,7 @@ use prost::Message as _;
 use tokio::{task::unconstrained, time};
 use tonic::Status;
 
-use super::fixture::{TIMEOUT, commit, compact, start_cluster};
+use super::fixture::{TIMEOUT, commit, compact, start_cluster, until};
 use crate::{
     api::{access::Caller, auth::change_if, routes},
     net::grpc::{self, Call, ResponseReceiver},
@@ -18,7 +18,10 @@ use crate::{
         authpb::User,
         etcdserverpb::{self as pb, watch_request::RequestUnion},
     },
-    state::{auth::ROOT, service::Service},
+    state::{
+        auth::{AuthTable, ROOT},
+        service::Service,
+    },
 };
 
 const COMPACTED: i64 = 1;
@@ -36,16 +39,12 @@ async fn set_up(service: &Service) -> i64 {
 async fn set_roles(service: &Service, roles: &[&str]) {
     let roles = roles.iter().map(|&role| role.to_owned()).collect();
     let ann = User { name: "ann".into(), roles, ..User::default() };
-    let changed = change_if(
-        service,
-        |_| Ok(()),
-        |table| {
-            table.is_enabled = true;
-            table.users = vec![ann.clone()];
-            Ok(())
-        },
-    );
-    changed.await.unwrap();
+    let change = |table: &mut AuthTable| {
+        table.is_enabled = true;
+        table.users = vec![ann.clone()];
+        Ok(())
+    };
+    until("the roles", async || change_if(service, |_| Ok(()), change).await.is_ok()).await;
 }
 
 fn create(watch_id: i64, start_revision: i64) -> RequestUnion {
@@ -182,5 +181,17 @@ async fn a_provisional_watch_has_its_id_and_is_served_after_the_barrier() {
     let replies = ["created 1", "canceled -1", "created 2", "created 3", "canceled 2"];
     let withheld = ["compacted 3", "events 1", "progress -1"];
     responses.expect(stream, &[&replies[..], &withheld].concat()).await;
+    servers.pop().unwrap().shutdown().await.unwrap();
+}
+
+#[tokio::test]
+async fn later_requests_do_not_overtake_a_provisional_watch_or_a_progress_request() {
+    let (_members, mut servers) = start_cluster(1, |_, _| {}).await;
+    let service = &servers[0].service;
+    let revision = set_up(service).await;
+    for later in [vec![create(2, 0)], vec![progress(), create(2, revision + 1)]] {
+        let (stream, mut responses) = open(service, [vec![create(1, COMPACTED)], later].concat());
+        responses.expect(stream, &["created 1", "compacted 1", "created 2"]).await;
+    }
     servers.pop().unwrap().shutdown().await.unwrap();
 }

@@ -30,7 +30,7 @@ const SCHEMA: &str = "
 
 const MIGRATIONS: [&str; 2] = [
     "DROP VIEW chosen; CREATE VIEW chosen AS SELECT id FROM children; INSERT INTO late (id) VALUES (0);
-     CREATE TRIGGER choose INSTEAD OF INSERT ON chosen BEGIN DELETE FROM texts WHERE id = NEW.id; END",
+     CREATE TRIGGER choose INSTEAD OF INSERT ON chosen BEGIN UPDATE texts SET text = 'y' WHERE id = NEW.id; END",
     "CREATE TRIGGER noted AFTER INSERT ON tickets BEGIN INSERT INTO late (id) VALUES (NEW.id); END",
 ];
 
