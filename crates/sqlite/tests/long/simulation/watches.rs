@@ -175,17 +175,19 @@ async fn write(world: &mut World<Sql>, rng: &mut Draws) {
     assert!(matches!(result, Ok(()) | Err(Error::Aborted(_))), "{what}: {result:?}");
 }
 
-/// Nothing is written meanwhile, so a missed change never arrives.
+/// Only a migration can run meanwhile, so a missed change never arrives.
 async fn compare(world: &mut World<Sql>, seen: &Seen) {
     let db = world.processes[&1].handle.clone();
-    let queries = try_join_all(QUERIES.map(|sql| db.query::<Value>(sql, ())));
-    let expected = world.run("polling", queries).await.unwrap();
-    let outdated = || {
-        let mut seen = seen.borrow().clone();
-        seen.retain(|(_, query, _), rows| rows.as_ref() != Some(&expected[*query]));
-        seen
-    };
     let deadline = world.now + Duration::from_secs(20);
-    world.run_until("the watches", |world| outdated().is_empty() || deadline < world.now).await;
-    assert_eq!(outdated(), BTreeMap::new(), "polling has found {expected:?}");
+    loop {
+        let queries = try_join_all(QUERIES.map(|sql| db.query::<Value>(sql, ())));
+        let expected = world.run("polling", queries).await.unwrap();
+        let mut outdated = seen.borrow().clone();
+        outdated.retain(|(_, query, _), rows| rows.as_ref() != Some(&expected[*query]));
+        if outdated.is_empty() {
+            return;
+        }
+        assert!(world.now < deadline, "{outdated:?} instead of {expected:?}");
+        world.run_for(Duration::from_millis(100)).await;
+    }
 }
