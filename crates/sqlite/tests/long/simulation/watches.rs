@@ -76,10 +76,12 @@ type Seen = Rc<RefCell<BTreeMap<(u64, usize, u8), Option<Vec<Value>>>>>;
 
 #[test]
 fn a_watch_reaches_each_result_that_polling_finds() {
-    seeds(4).for_each(|seed| simulate(seed, run));
+    let snapshots: u64 = seeds(4).map(|seed| simulate(seed, run)).sum();
+    assert!(0 < snapshots);
 }
 
-async fn run(seed: u64) {
+/// Returns the number of snapshots that were sent.
+async fn run(seed: u64) -> u64 {
     let mut rng = Draws::new(Dice::new(seed), Stream::Client, 0);
     let rules = if seed % 4 == 3 { Rules::THIRD } else { Rules::LATEST };
     let mut release = Release { migrations: vec![SCHEMA.into()], rules };
@@ -107,7 +109,10 @@ async fn run(seed: u64) {
             match step {
                 // With a short log, it then needs a snapshot.
                 10 => world.isolated = Some(2),
-                15 => world.isolated = None,
+                15 => {
+                    world.run_for(Duration::from_secs(3)).await;
+                    world.isolated = None;
+                }
                 25 => world.restart(3),
                 _ => {}
             }
@@ -121,6 +126,7 @@ async fn run(seed: u64) {
         world.run_until("the migration", |_| has_migrated()).await;
         compare(&mut world, &seen).await;
     }
+    world.snapshots
 }
 
 fn start_watches(
