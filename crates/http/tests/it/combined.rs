@@ -21,7 +21,8 @@ use serde_json::json;
 use crate::common::{Machine, Server, cluster, routes};
 
 const CALLS: &str = "application/vnd.kontiki.calls";
-const CALLERS: usize = 200;
+/// More than fit in one request.
+const CALLERS: usize = 140;
 
 /// Passes each combined request to `handle`, and counts them.
 fn intercept<F: Future<Output = Response> + Send + 'static>(

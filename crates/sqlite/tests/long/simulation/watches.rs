@@ -107,11 +107,11 @@ async fn run(seed: u64) -> u64 {
         start_watches(&mut world, &seen, 0, &client);
         for step in 0..40 {
             match step {
-                // With a short log, it then needs a snapshot.
                 10 => world.isolated = Some(2),
                 15 => {
-                    world.run_for(Duration::from_secs(3)).await;
+                    outrun_log(&mut world).await;
                     world.isolated = None;
+                    compare(&mut world, &seen).await;
                 }
                 25 => world.restart(3),
                 _ => {}
@@ -179,6 +179,16 @@ async fn write(world: &mut World<Sql>, rng: &mut Draws) {
     };
     let result = world.run(&what, result).await;
     assert!(matches!(result, Ok(()) | Err(Error::Aborted(_))), "{what}: {result:?}");
+}
+
+/// With a short log, an isolated node then needs a snapshot. These commands change no table.
+async fn outrun_log(world: &mut World<Sql>) {
+    let db = world.processes[&1].handle.clone();
+    for _ in 0..40 {
+        let padding = db.execute("SELECT length(?)", ["x".repeat(4_000)]);
+        world.run("the padding", padding).await.unwrap();
+    }
+    world.run_for(Duration::from_secs(3)).await;
 }
 
 /// Only a migration can run meanwhile, so a missed change never arrives.
