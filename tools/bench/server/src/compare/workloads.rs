@@ -152,7 +152,7 @@ mod tests {
             let names: Vec<_> = names.iter().map(ToString::to_string).collect();
             select(&names).iter().map(|workload| workload.name).collect()
         };
-        assert_eq!((selected(&[]).len(), selected(&["all"]).len()), (20, 43));
+        assert_eq!((selected(&[]).len(), selected(&["all"]).len()), (20, 44));
         assert_eq!(selected(&["network"]).len(), NETWORK.len());
         assert_eq!(selected(&["watch-1", "get-1"]), ["watch-1", "get-1"]);
     }
