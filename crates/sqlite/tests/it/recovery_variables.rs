@@ -172,8 +172,16 @@ async fn a_backup_is_restored_once_and_only_with_its_checksum() {
         let nodes = step.start_all().await;
         assert_eq!(count(&nodes[2]).await, 1);
         insert(&nodes[2]).await;
-        until(async || nodes[0].raft().status().await.unwrap().membership.voters().count() == 3)
+        // The two nodes that keep their data are a quorum only once both know that they vote.
+        for node in &nodes {
+            until(async || {
+                let status = node.raft().status().await.unwrap();
+                let is_settled = !status.membership.is_joint()
+                    && status.membership_at.index <= status.commit_index.min(status.durable_index);
+                is_settled && status.membership.voters().count() == 3
+            })
             .await;
+        }
         stop(nodes).await;
         fs::remove_file(file).unwrap();
         step.wipe(0);
