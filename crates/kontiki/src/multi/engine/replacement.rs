@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use kontiki_log::shared::HostId;
-use kontiki_raft::{Change, ChangeSet, MemberRole, Promotion, Timestamp};
+use kontiki_raft::{Change, ChangeSet, MemberRole, ProgressStatus, Promotion, Status, Timestamp};
 
 use super::Engine;
 use crate::{
@@ -15,8 +15,9 @@ use crate::{
     },
 };
 
-/// The maximum number of moves that the leaders on one host run at once.
-const MOVES_MAX: usize = 64;
+/// The maximum number of replicas that the leaders on one host copy at once. A complete copy waits an
+/// election timeout for its promotion, and does not count meanwhile.
+const COPIES_MAX: usize = 64;
 
 impl Engine {
     /// Starts further moves. Reports an obstacle only if no move is in flight.
@@ -27,18 +28,23 @@ impl Engine {
         target: HostId,
         kinds: &[Arc<str>],
     ) -> Finding {
-        let (mut obstacle, mut waiting, mut in_flight, mut due) = (None, Vec::new(), 0, Vec::new());
+        let (mut obstacle, mut waiting, mut due) = (None, Vec::new(), Vec::new());
+        let mut in_flight = 0;
+        let mut copies = 0;
         for (id, group) in self.groups.iter().filter(|(_, it)| it.has_member_on(lost)) {
             match self.plan_replacement(group, lost, target, kinds) {
                 Err(finding) => obstacle = obstacle.or(Some(finding)),
-                Ok(changes) if changes.is_empty() && self.is_moving(now, group) => in_flight += 1,
+                Ok(changes) if changes.is_empty() && self.is_moving(now, group) => {
+                    in_flight += 1;
+                    copies += usize::from(!is_copied(group));
+                }
                 Ok(changes) => {
                     waiting.push(id);
                     due.extend((group.is_leader() && !changes.is_empty()).then_some((id, changes)));
                 }
             }
         }
-        for (id, changes) in due.into_iter().take(MOVES_MAX.saturating_sub(in_flight)) {
+        for (id, changes) in due.into_iter().take(COPIES_MAX.saturating_sub(copies)) {
             let Some(group) = self.schedule(now, id) else { continue };
             let expect = Some(group.instance.core().status().last);
             group.replacement_started_at = Some(now);
@@ -55,12 +61,8 @@ impl Engine {
     fn is_moving(&self, now: Timestamp, group: &Group) -> bool {
         let is_recent = |at: Timestamp| now < at + self.setup.settings.request_timeout;
         let status = group.instance.core().status();
-        let is_copying = status.progress.iter().any(|progress| {
-            let role = status.membership.member(progress.id).map(|member| member.role);
-            matches!(role, Some(MemberRole::Learner { promotion: Promotion::Replacing(_) }))
-                && is_recent(progress.acked_at)
-        });
-        is_copying || (group.is_leader() && group.replacement_started_at.is_some_and(is_recent))
+        let responds = replacements(&status).any(|progress| is_recent(progress.acked_at));
+        responds || (group.is_leader() && group.replacement_started_at.is_some_and(is_recent))
     }
 
     /// Returns the changes that the leader must propose, or none while a change is in progress.
@@ -106,4 +108,18 @@ impl Engine {
             Ok(MoveStep::Wait | MoveStep::Done) | Err(_) => Ok(Vec::new()),
         }
     }
+}
+
+/// Whether the new replica of a move has stored everything up to its own addition.
+fn is_copied(group: &Group) -> bool {
+    let status = group.instance.core().status();
+    replacements(&status).any(|progress| status.membership_at.index <= progress.match_index)
+}
+
+/// Returns the progress of the learners that are to replace a member. Only a leader has any.
+fn replacements<'a>(status: &'a Status<'_>) -> impl Iterator<Item = &'a ProgressStatus> {
+    status.progress.iter().filter(|progress| {
+        let role = status.membership.member(progress.id).map(|member| member.role);
+        matches!(role, Some(MemberRole::Learner { promotion: Promotion::Replacing(_) }))
+    })
 }

@@ -104,6 +104,25 @@ fn a_replacement_drains_a_running_host_and_survives_the_crash_of_a_leader() {
 }
 
 #[test]
+fn a_replacement_limits_its_copies_but_not_the_replicas_that_await_their_promotion() {
+    const GROUPS: u64 = 4 * 64;
+    let mut cluster = Cluster::new(2);
+    for group in 1..=GROUPS {
+        cluster.create(1, group, IN_MEMORY, [1]).unwrap();
+    }
+    cluster.run(3_000);
+    let host = cluster.host(2);
+    cluster.hosts.spawn(async move { host.replace_host(1).await.unwrap() });
+    let mut counts = vec![0];
+    for _ in 0..50 {
+        cluster.run(50);
+        counts.push(cluster.host(2).groups().len());
+    }
+    assert!(counts.array_windows().all(|[before, after]| after - before <= 64), "{counts:?}");
+    assert!((1..=GROUPS).all(|group| cluster.voters(2, group) == [2]), "{counts:?}");
+}
+
+#[test]
 fn a_replacement_moves_what_it_can_and_reports_the_rest() {
     let mut cluster = Cluster::new(4);
     cluster.create_all(1);
