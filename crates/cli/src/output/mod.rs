@@ -11,7 +11,10 @@ mod status_error;
 mod table;
 mod text;
 
-use std::{fmt::Display, io};
+use std::{
+    fmt::Display,
+    io::{self, BufWriter, Write as _},
+};
 
 use clap::ValueEnum;
 use kontiki_server::proto::{
@@ -87,6 +90,16 @@ impl Output<'_> {
         self.stdout.flush()
     }
 
+    /// Prints many lines in few system calls. Standard output would need one for each line.
+    fn buffered(
+        &mut self,
+        print: impl FnOnce(&mut dyn io::Write) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let mut out = BufWriter::with_capacity(64 << 10, &mut *self.stdout);
+        print(&mut out)?;
+        out.flush()
+    }
+
     fn json(&mut self, json: impl Display) -> io::Result<()> {
         writeln!(self.stdout, "{json}")
     }
@@ -114,11 +127,12 @@ impl Output<'_> {
     }
 
     pub(crate) fn get(&mut self, answer: &RangeResponse) -> io::Result<()> {
+        let hex = self.hex;
         match self.format {
-            Format::Simple => simple::get(self.stdout, answer, self.hex),
+            Format::Simple => self.buffered(|out| simple::get(out, answer, hex)),
             Format::Json => self.json(json::get(answer)),
-            Format::Table => table::get(self.stdout, answer),
-            Format::Fields => fields::get(self.stdout, answer),
+            Format::Table => self.buffered(|out| table::get(out, answer)),
+            Format::Fields => self.buffered(|out| fields::get(out, answer)),
             Format::Protobuf => self.protobuf(answer),
         }
     }
@@ -134,19 +148,21 @@ impl Output<'_> {
 
     /// For `--print-value-only`.
     pub(crate) fn values(&mut self, answer: &RangeResponse) -> io::Result<()> {
+        let hex = self.hex;
         if self.format == Format::Simple {
-            simple::values(self.stdout, answer, self.hex)
+            self.buffered(|out| simple::values(out, answer, hex))
         } else {
             self.get(answer)
         }
     }
 
     pub(crate) fn del(&mut self, answer: &DeleteRangeResponse) -> io::Result<()> {
+        let hex = self.hex;
         match self.format {
-            Format::Simple => simple::del(self.stdout, answer, self.hex),
+            Format::Simple => self.buffered(|out| simple::del(out, answer, hex)),
             Format::Json => self.json(json::del(answer)),
-            Format::Table => table::del(self.stdout, answer),
-            Format::Fields => fields::del(self.stdout, answer),
+            Format::Table => self.buffered(|out| table::del(out, answer)),
+            Format::Fields => self.buffered(|out| fields::del(out, answer)),
             Format::Protobuf => self.protobuf(answer),
         }
     }
@@ -179,10 +195,11 @@ impl Output<'_> {
 
     /// As in etcdctl, `table` falls back to the simple format. The same applies to leases.
     pub(crate) fn watch(&mut self, answer: &WatchResponse) -> io::Result<()> {
+        let hex = self.hex;
         match self.format {
-            Format::Simple | Format::Table => simple::watch(self.stdout, answer, self.hex),
+            Format::Simple | Format::Table => self.buffered(|out| simple::watch(out, answer, hex)),
             Format::Json => self.json(json::watch(answer)),
-            Format::Fields => fields::watch(self.stdout, answer),
+            Format::Fields => self.buffered(|out| fields::watch(out, answer)),
             Format::Protobuf => self.protobuf(answer),
         }
     }
@@ -221,16 +238,16 @@ impl Output<'_> {
                 simple::lease_time_to_live(self.stdout, answer, has_keys)
             }
             Format::Json => self.json(json::lease_time_to_live(answer)),
-            Format::Fields => fields::lease_time_to_live(self.stdout, answer),
+            Format::Fields => self.buffered(|out| fields::lease_time_to_live(out, answer)),
             Format::Protobuf => self.protobuf(answer),
         }
     }
 
     pub(crate) fn leases(&mut self, answer: &LeaseLeasesResponse) -> io::Result<()> {
         match self.format {
-            Format::Simple | Format::Table => simple::leases(self.stdout, answer),
+            Format::Simple | Format::Table => self.buffered(|out| simple::leases(out, answer)),
             Format::Json => self.json(json::leases(answer)),
-            Format::Fields => fields::leases(self.stdout, answer),
+            Format::Fields => self.buffered(|out| fields::leases(out, answer)),
             Format::Protobuf => self.protobuf(answer),
         }
     }
@@ -333,5 +350,45 @@ impl Output<'_> {
             Format::Fields => fields::members(self.stdout, answer),
             Format::Protobuf => self.protobuf(answer),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Records each write.
+    #[derive(Default)]
+    struct Writes(Vec<Vec<u8>>);
+
+    impl io::Write for Writes {
+        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+            self.0.push(bytes.to_vec());
+            Ok(bytes.len())
+        }
+
+        fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn many_keys_are_printed_in_one_write() {
+        let pair = KeyValue { key: "key".into(), ..KeyValue::default() };
+        let answer = RangeResponse { kvs: vec![pair; 100], ..RangeResponse::default() };
+        for format in [Format::Simple, Format::Table, Format::Fields] {
+            let mut writes = Writes::default();
+            Output { stdout: &mut writes, format, hex: false }.get(&answer).unwrap();
+            let [text] = &writes.0[..] else { panic!("{format:?}: {} writes", writes.0.len()) };
+            assert_eq!(str::from_utf8(text).unwrap().matches("key").count(), 100);
+        }
+    }
+
+    #[test]
+    fn a_failed_write_of_the_last_keys_is_reported() {
+        let answer = RangeResponse { kvs: vec![KeyValue::default()], ..RangeResponse::default() };
+        let mut full = &mut [0_u8; 0][..];
+        let mut output = Output { stdout: &mut full, format: Format::Simple, hex: false };
+        assert_eq!(output.get(&answer).unwrap_err().kind(), io::ErrorKind::WriteZero);
     }
 }

@@ -72,7 +72,8 @@ pub(super) fn member_cells(member: &Member, witnesses: &[WitnessStatus]) -> [Str
 
 /// Bytes in double quotes with Go's escapes, as its `%q` prints them.
 pub(crate) fn quoted(bytes: &[u8]) -> String {
-    let mut out = String::from("\"");
+    let mut out = String::with_capacity(bytes.len() + 2);
+    out.push('"');
     for chunk in bytes.utf8_chunks() {
         for c in chunk.valid().chars() {
             match c {
@@ -85,15 +86,13 @@ pub(crate) fn quoted(bytes: &[u8]) -> String {
                 '\r' => out.push_str("\\r"),
                 '\t' => out.push_str("\\t"),
                 '\u{b}' => out.push_str("\\v"),
-                c if c < ' ' || c == '\u{7f}' => out.push_str(&format!("\\x{:02x}", u32::from(c))),
+                c if c.is_ascii_control() => out.extend((c as u8).escape_ascii().map(char::from)),
                 c if !is_invisible(c) => out.push(c),
                 '\u{10000}'.. => out.push_str(&format!("\\U{:08x}", u32::from(c))),
                 c => out.push_str(&format!("\\u{:04x}", u32::from(c))),
             }
         }
-        for byte in chunk.invalid() {
-            out.push_str(&format!("\\x{byte:02x}"));
-        }
+        out.extend(chunk.invalid().escape_ascii().map(char::from));
     }
     out.push('"');
     out
@@ -144,6 +143,7 @@ mod tests {
     #[test]
     fn bytes_are_quoted_as_go_quotes_them() {
         assert_eq!(quoted(b"a\"b\\c\n\x00\xff\x7f"), r#""a\"b\\c\n\x00\xff\x7f""#);
+        assert_eq!(quoted(b"'\x1b\x80\xe2\x82"), r#""'\x1b\x80\xe2\x82""#);
         assert_eq!(quoted("grün".as_bytes()), "\"grün\"");
         assert_eq!(shown(b"say \"hi\"\n"), "say \"hi\"\\n");
     }
