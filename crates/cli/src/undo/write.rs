@@ -2,6 +2,7 @@
 
 use std::io;
 
+use futures_util::future::try_join_all;
 use kontiki_server::{
     proto::{
         etcdserverpb::{self as pb, compare, request_op::Request},
@@ -19,6 +20,10 @@ use crate::{
     migration::copy::{BYTES_MAX, OPS_MAX, Spool},
     output::quoted,
 };
+
+/// Transactions run concurrently, but share one limit on their size, so that a slow link does not
+/// make them time out.
+const IN_FLIGHT_MAX: usize = 16;
 
 impl Undo<'_> {
     /// Moves the keys that it has to skip to their new place in `counts`.
@@ -40,10 +45,11 @@ impl Undo<'_> {
             let write = writes.read(position)?;
             bytes += 2 * write.key.len() + write.value.len();
             batch.push(write);
-            if batch.len() < OPS_MAX && bytes < BYTES_MAX && position + 1 < total {
+            if batch.len() < IN_FLIGHT_MAX * OPS_MAX && bytes < BYTES_MAX && position + 1 < total {
                 continue;
             }
-            for (write, refusal) in self.write_batch(&batch).await? {
+            let parts = batch.chunks(OPS_MAX).map(|part| self.write_batch(part));
+            for (write, refusal) in try_join_all(parts).await?.into_iter().flatten() {
                 let request = pb::RangeRequest { key: write.key.clone(), ..Default::default() };
                 let current = self.cluster.range(request).await?.kvs.pop();
                 let action = match refusal {

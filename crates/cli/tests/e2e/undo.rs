@@ -2,6 +2,8 @@
 
 use std::fs;
 
+use etcd_client::{Txn, TxnOp};
+
 use crate::{
     archive::{archiving_server, assert_fails, run_all, set_archiving, until_archived},
     servers::{Servers, run, shared},
@@ -66,6 +68,25 @@ fn a_mistake_is_undone_from_history_or_the_archive_and_later_changes_stay() {
             assert_fails(&servers, "undo p/ --revision 99", &["only at revision"]);
         });
     }
+}
+
+#[test]
+fn every_key_of_a_large_deletion_is_restored() {
+    let _shared = shared();
+    run(async {
+        let servers = archiving_server(&["--max-txn-ops=100"]).await;
+        let mut client = servers.client(0).await;
+        for first in (0..2_500).step_by(100) {
+            let put = |number| TxnOp::put(format!("p/{number}"), format!("{number}"), None);
+            let puts = Vec::from_iter((first..first + 100).map(put));
+            client.txn(Txn::new().and_then(puts)).await.unwrap();
+        }
+        let before = keys(&servers);
+        run_all(&servers, "del p/ --prefix");
+        let report = servers.command("undo p/ --revision 27").unwrap();
+        assert!(report.contains("2500 recreated, 0 reverted, 0 deleted, 0 skipped"));
+        assert_eq!(keys(&servers), before);
+    });
 }
 
 #[test]
