@@ -108,8 +108,8 @@ def durable(tables: list[Table]) -> list[Table]:
         rows = [libraries[name] for name in ("kontiki", "openraft-raft-log", "raft-rs-engine")]
         columns = ("Commands/s", "p50, µs", "p99, µs", "CPU, µs")
         figures = {name: " / ".join(row[name] for row in rows) for name in columns}
-        ratios = select(libraries["kontiki"], "Ratio", "Ratio to bare")
-        summary.append({"Environment": environment, "Bytes": size, "Load": load} | ratios | figures)
+        ratio = select(libraries["kontiki"], "Ratio")
+        summary.append({"Environment": environment, "Bytes": size, "Load": load} | ratio | figures)
     return [summary]
 
 
@@ -117,6 +117,16 @@ def database_writes(tables: list[Table]) -> list[Table]:
     (table,) = tables
     groups = group(table, "Callers").items()
     return [[{"Callers": callers} | {row["System"]: row["Writes/s"] for row in rows} for callers, rows in groups]]
+
+
+def against_release(tables: list[Table]) -> list[Table]:
+    """Keeps the median of this tree, and its ratio to the release."""
+    (table,) = tables
+
+    def medians(row: Row) -> Row:
+        return {column: cell.partition(" (")[0] for column, cell in row.items() if column != "Release"}
+
+    return [[medians(row) for row in table]]
 
 
 def database_snapshots(tables: list[Table]) -> list[Table]:
@@ -155,6 +165,7 @@ SUMMARIES: dict[str, Callable[[list[Table]], list[Table]]] = {
     "in-memory": in_memory,
     "durable": durable,
     "database-writes": database_writes,
+    "against-release": against_release,
     "database-snapshots": database_snapshots,
     "large-states": large_states,
     "many-groups": many_groups,

@@ -148,8 +148,12 @@ class Summaries(unittest.TestCase):
         ]
         runs = ["slow-disks|8|1", "injected|8|1", "injected|8|10/s"]
         output = table(header, *(f"{workload}|{row}" for workload in runs for row in rows))
-        expected = [f"{workload}|0.33|0.25|1 / 2 / 3|4 / 5 / 6|7 / 8 / 9|10 / 11 / 12" for workload in runs]
+        expected = [f"{workload}|0.33|1 / 2 / 3|4 / 5 / 6|7 / 8 / 9|10 / 11 / 12" for workload in runs]
         self.assertEqual(self.rows("durable", output), expected)
+
+    def test_a_comparison_with_a_release_keeps_the_median_and_the_ratio(self):
+        output = table("Workload|This tree|Release|Ratio", "old|4 (3 to 5)|8 (7 to 9)|0.50", "new|2 (1 to 3)||")
+        self.assertEqual(self.rows("against-release", output), ["old|4|0.50", "new|2|"])
 
     def test_the_worst_snapshot_is_found_across_units(self):
         header = "Snapshot|Duration|Writes|Longest write|Resident memory, MB"
