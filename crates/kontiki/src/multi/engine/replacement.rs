@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use kontiki_log::shared::HostId;
-use kontiki_raft::{Change, ChangeSet, MemberRole, ProgressStatus, Promotion, Status, Timestamp};
+use kontiki_raft::{
+    Change, ChangeSet, Member, MemberRole, ProgressStatus, Promotion, Round, Status, Timestamp,
+};
 
 use super::Engine;
 use crate::{
@@ -110,10 +112,22 @@ impl Engine {
     }
 }
 
-/// Whether the new replica of a move has stored everything up to its own addition.
+/// Whether the new replica of a move only awaits its promotion. It must have applied its own addition,
+/// so that a host with slow restores or a full disk does not receive all groups at once.
 fn is_copied(group: &Group) -> bool {
-    let status = group.instance.core().status();
-    replacements(&status).any(|progress| status.membership_at.index <= progress.match_index)
+    let core = group.instance.core();
+    let status = core.status();
+    let added = status.membership_at.index;
+    let has_applied = |id| {
+        let health = core.health_after(Round::default());
+        health.member(id).is_some_and(|it| it.is_serving && Some(added) <= it.applied)
+    };
+    replacements(&status).any(|progress| {
+        let is_witness = status.membership.member(progress.id).is_some_and(Member::is_witness);
+        added <= progress.match_index
+            && !progress.report.is_full
+            && (is_witness || has_applied(progress.id))
+    })
 }
 
 /// Returns the progress of the learners that are to replace a member. Only a leader has any.

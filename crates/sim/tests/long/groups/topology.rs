@@ -25,6 +25,19 @@ impl Cluster {
         self.wait(async move { host.replace_host(lost).await })
     }
 
+    /// Host 1 has the only replica of each group, and host 2 is about to replace it.
+    fn replacing_sole_host(groups: u64) -> Self {
+        let mut cluster = Self::new(2);
+        for group in 1..=groups {
+            cluster.create(1, group, IN_MEMORY, [1]).unwrap();
+            cluster.write(1, group);
+        }
+        cluster.run(3_000);
+        let host = cluster.host(2);
+        cluster.hosts.spawn(async move { host.replace_host(1).await.unwrap() });
+        cluster
+    }
+
     pub(super) fn forget_host(&mut self, host: u64, retired: u64) -> Result<(), GroupError> {
         let host = self.host(host);
         self.wait(async move { host.forget_host(retired).await })
@@ -106,13 +119,7 @@ fn a_replacement_drains_a_running_host_and_survives_the_crash_of_a_leader() {
 #[test]
 fn a_replacement_limits_its_copies_but_not_the_replicas_that_await_their_promotion() {
     const GROUPS: u64 = 4 * 64;
-    let mut cluster = Cluster::new(2);
-    for group in 1..=GROUPS {
-        cluster.create(1, group, IN_MEMORY, [1]).unwrap();
-    }
-    cluster.run(3_000);
-    let host = cluster.host(2);
-    cluster.hosts.spawn(async move { host.replace_host(1).await.unwrap() });
+    let mut cluster = Cluster::replacing_sole_host(GROUPS);
     let mut counts = vec![0];
     for _ in 0..50 {
         cluster.run(50);
@@ -120,6 +127,18 @@ fn a_replacement_limits_its_copies_but_not_the_replicas_that_await_their_promoti
     }
     assert!(counts.array_windows().all(|[before, after]| after - before <= 64), "{counts:?}");
     assert!((1..=GROUPS).all(|group| cluster.voters(2, group) == [2]), "{counts:?}");
+}
+
+#[test]
+fn a_replacement_starts_no_further_copies_until_the_new_host_applies_the_first() {
+    const GROUPS: u64 = 2 * 64;
+    let mut cluster = Cluster::replacing_sole_host(GROUPS);
+    (1..=GROUPS).for_each(|group| cluster.hosts.block(2, group));
+    cluster.run(3_000);
+    assert_eq!(cluster.host(2).groups().len(), 64);
+    (1..=GROUPS).for_each(|group| cluster.hosts.unblock(2, group));
+    cluster.run(5_000);
+    assert!((1..=GROUPS).all(|group| cluster.voters(2, group) == [2]));
 }
 
 #[test]
