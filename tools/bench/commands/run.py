@@ -109,7 +109,7 @@ def time_backups(system: System, endpoints: str, directory: Path) -> None:
 
 
 def time_mirror(system: System, address: str, directory: Path) -> None:
-    """The mirror copies the keys in order, so the last one shows that it has finished."""
+    """Times the mirror until it has copied the last key, which may overtake a few others."""
     last = f"{PREFIX}~"
     run(system.client, "put", f"--endpoints={address}", last, "value")
     with (
@@ -156,9 +156,11 @@ def time_all(system: System, bench: Path, keys: int, directory: Path, is_kontiki
         mistake = revision(system, endpoints)
         if is_kontiki:
             system.measure("undo", system.client, "undo", endpoints, PREFIX, f"--revision={mistake}")
-        system.measure(
-            "compact --physical", system.client, "compaction", endpoints, patient, "--physical", str(mistake)
-        )
+            run(system.client, "del", endpoints, patient, "--prefix", PREFIX)
+        # A compaction keeps the keys that its own revision has deleted.
+        run(system.client, "put", endpoints, "key", "value")
+        last = str(revision(system, endpoints))
+        system.measure("compact --physical", system.client, "compaction", endpoints, patient, "--physical", last)
         system.measure("defrag", system.client, "defrag", endpoints, patient)
 
 

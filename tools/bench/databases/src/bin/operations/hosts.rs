@@ -132,7 +132,9 @@ async fn locate(host: &Host, groups: u32) -> Result<(), GroupError> {
 
 pub(crate) async fn measure_many(dir: &Path, groups: u32, timings: &mut Timings) -> Outcome {
     let mut hosts = Hosts::start(dir).await?;
-    timings.measure("`Host::create`, all at once", hosts.for_all(groups, create)).await?;
+    timings
+        .measure("`Host::create` and a write, all at once", hosts.for_all(groups, create))
+        .await?;
     let locate = async { Ok(locate(hosts.get(5), groups).await?) };
     timings.measure("`Host::locate`, in turn", locate).await?;
     let backups = timings.measure("`Host::backup`, in turn", back_up(hosts.get(1), groups)).await?;
