@@ -87,7 +87,7 @@ class System:
 
 
 def time_reads(system: System, endpoints: str, keys: int) -> None:
-    for flags in "", "-w json", "-w fields", "-w table", "--keys-only", "--sort-by modify --order descend":
+    for flags in "", "-w json", "-w fields", "--keys-only", "--sort-by modify --order descend":
         system.measure(
             f"get --prefix {flags}".strip(), system.client, "get", endpoints, "--prefix", PREFIX, *flags.split()
         )
@@ -123,6 +123,7 @@ def time_mirror(system: System, address: str, directory: Path) -> None:
 def time_additions(system: System, address: str, directory: Path, archive: str) -> None:
     """Times the commands that etcd lacks."""
     kontiki = system.client
+    system.measure("get --prefix -w table", kontiki, "get", f"--endpoints={address}", "--prefix", PREFIX, "-w", "table")
     with system.serve(directory / "import") as target:
         system.measure("import --once", kontiki, "import", f"--endpoints={target}", f"--from={address}", "--once")
     time.sleep(ARCHIVE_DELAY_SECONDS)
