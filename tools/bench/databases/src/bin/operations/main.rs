@@ -51,8 +51,9 @@ async fn main() -> Outcome {
         let mut timings = Timings::default();
         let mut unit = "";
         for size in sizes.split(',') {
+            let size = size.parse().map_err(|_| format!("`{size}` is not a size; {USAGE}"))?;
             let dir = tempfile::tempdir_in(dir)?;
-            unit = measure(subject, size.parse()?, dir.path(), kontiki, &mut timings).await?;
+            unit = measure(subject, size, dir.path(), kontiki, &mut timings).await?;
         }
         let mut label = format!("{} {unit}", sizes.replace(',', " / "));
         for (name, row) in timings.0 {
