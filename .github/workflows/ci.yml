@@ -48,4 +48,4 @@ jobs:
           library=(--locked -p kontiki -p kontiki-raft -p kontiki-disk -p kontiki-log -p kontiki-tls
             --features "kontiki/serde,kontiki/testing,kontiki/tls")
           cargo test "${library[@]}"
-          cargo test "${library[@]}" --test long
+          cargo test "${library[@]}" --test long --test clusters

@@ -7,6 +7,7 @@
 #![expect(clippy::print_stderr, reason = "failures include the server logs")]
 #![cfg_attr(not(feature = "slow-tests"), expect(dead_code, reason = "helpers of the slow tests"))]
 
+mod admin;
 mod alert_rules;
 mod archive;
 mod audit;

@@ -1,9 +1,8 @@
 //! A cluster of three `kontiki` processes serves an unmodified etcd client, and survives the loss of
-//! its leader. `kontiki admin` operates an embedded cluster. The other tests with real processes are in the `e2e` target.
+//! its leader. The other tests with real processes are in the `e2e` target.
 
 #![expect(clippy::unwrap_used, reason = "a panic fails the test")]
 
-mod admin;
 mod cluster;
 mod failover;
 #[path = "../support/servers.rs"]

@@ -7,10 +7,7 @@ use kontiki::{
     with_causes,
 };
 
-use crate::{
-    session_upgrades::Sum,
-    support::{Cluster, List, quick, small_log, until_applied},
-};
+use crate::support::{Cluster, List, quick, small_log, sum::Sum, until_applied};
 
 #[tokio::test]
 async fn seeds_import_a_snapshot_once() {

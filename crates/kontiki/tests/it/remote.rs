@@ -17,7 +17,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use serde_json::json;
 use tokio::task::JoinSet;
 
-use crate::session_upgrades::Sum;
+use crate::support::sum::Sum;
 
 #[derive(Clone, Copy)]
 enum Fault {

@@ -3,32 +3,13 @@
 use std::{fs, path::Path, sync::Arc, time::Duration};
 
 use kontiki::{
-    Application, Builder, Change, ChangeSet, Context, Disk, ExecuteError, ForceRequest, NodeId,
-    NumberedCommand, Raft, RealDisk, Retry, SessionError, Typed, force_single_member,
-    session::SessionLimits, testing, with_causes,
+    Builder, Change, ChangeSet, Disk, ExecuteError, ForceRequest, NodeId, NumberedCommand, Raft,
+    RealDisk, Retry, SessionError, Typed, force_single_member, session::SessionLimits, testing,
+    with_causes,
 };
-use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
-use crate::support::{Cluster, WAIT_LIMIT, quick, small_log};
-
-/// Adds its commands. Each release pads its responses differently.
-#[derive(Default, Serialize, Deserialize)]
-pub(crate) struct Sum {
-    pub(crate) sum: u64,
-    #[serde(skip)]
-    padding: usize,
-}
-
-impl Application for Sum {
-    type Command = u64;
-    type Response = (u64, String);
-
-    fn apply(&mut self, step: u64, _: &Context) -> Self::Response {
-        self.sum += step;
-        (self.sum, " ".repeat(self.padding))
-    }
-}
+use crate::support::{Cluster, WAIT_LIMIT, quick, small_log, sum::Sum};
 
 const LIMITS: SessionLimits = SessionLimits { session_count_max: 100, answer_bytes_max: 2_000 };
 

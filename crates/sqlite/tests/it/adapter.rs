@@ -3,8 +3,7 @@
 use std::{io, path::Path};
 
 use kontiki::{
-    Batch, Command, EntryId, StateMachine as _,
-    db::{Database as _, DatabaseError, Persistent, TypedMachine as _},
+    db::{Database as _, DatabaseError, Persistent},
     testing::conformance::{self, DatabaseFixture},
 };
 use kontiki_sqlite::{
@@ -12,7 +11,10 @@ use kontiki_sqlite::{
     rusqlite::{Connection, Result},
 };
 
-use crate::app::{Machine, Sql, count, first, insert, open};
+use crate::{
+    app::{Machine, Sql, count, first, insert, open},
+    entries::apply,
+};
 
 struct Numbers;
 
@@ -53,18 +55,6 @@ impl DatabaseFixture for Numbers {
 #[test]
 fn the_adapter_conforms() {
     conformance::database::<Numbers>().unwrap();
-}
-
-/// Applies the commands as one batch, and returns their responses as text.
-pub(crate) fn apply(machine: &mut Machine, commands: &[&str]) -> io::Result<Vec<String>> {
-    let encode = |sql: &&str| Machine::<2>::encode_command(&(*sql).to_owned()).unwrap().0;
-    let encoded: Vec<_> = commands.iter().map(encode).collect();
-    let ids = (1..).map(|index| EntryId::new(index, 1));
-    let commands: Vec<_> = ids.zip(&encoded).map(|(id, data)| Command { id, data }).collect();
-    let batch = Batch { commands: &commands, upto: commands.last().unwrap().id };
-    let mut responses = Vec::new();
-    machine.apply_batch(batch, &mut |it| responses.push(format!("{it:?}")))?;
-    Ok(responses)
 }
 
 #[test]

@@ -7,15 +7,14 @@ mod adapter;
 mod app;
 mod apply_before;
 mod cluster;
+#[path = "../support/entries.rs"]
+mod entries;
 mod limits;
 mod maintenance;
 mod mistakes;
-mod plans;
-mod recovery_variables;
 mod released;
 mod remote;
 mod rules;
-mod savepoints;
 #[path = "../support/site.rs"]
 mod site;
 mod sql;

@@ -1,9 +1,9 @@
 //! The entries of earlier releases replay with their original results, up to the switch of the rules.
 
-use std::{io, panic};
+use std::panic;
 
 use kontiki::{
-    Batch, Bytes, Command, EntryId, Membership, NodeId, StateMachine as _,
+    EntryId, Membership, NodeId, StateMachine as _,
     db::{Database as _, DatabaseError, Persistent, Rules},
 };
 use kontiki_sqlite::{
@@ -12,25 +12,11 @@ use kontiki_sqlite::{
 };
 
 use crate::{
-    adapter::apply,
     app::{Machine, Sql, count, insert, open, ran_in_child},
+    entries::{SWITCH, apply, apply_raw, switch_to},
 };
 
 const RAISE_TO_2: &[u8] = b"\xc1\x03\x02\0\0\0";
-const SWITCH: &[u8] = b"\xc1\x01\0\0\0\0\xdb\xff\xff\xff\xff\x01\0\0\0\x02\0\0\0\0\0\0\0\0\0\0\0";
-
-fn apply_raw(machine: &mut Machine, entry: &[u8]) -> io::Result<()> {
-    let id = EntryId::new(100, 1);
-    let commands = [Command { id, data: &Bytes::copy_from_slice(entry) }];
-    machine.apply_batch(Batch { commands: &commands, upto: id }, &mut drop)
-}
-
-pub(crate) fn switch_to(machine: &mut Machine, rules: Rules) {
-    let mut entry = SWITCH.to_vec();
-    entry[SWITCH.len() - 12] = rules.to_string().parse().unwrap();
-    apply_raw(machine, &entry).unwrap();
-    assert_eq!(machine.status().rules, rules);
-}
 
 #[test]
 fn the_second_rules_keep_their_results_after_a_trial_of_the_third() {

@@ -7,9 +7,14 @@
 #[expect(dead_code, reason = "the `it` target uses the rest")]
 mod app;
 mod apply_before;
+#[path = "../support/entries.rs"]
+mod entries;
 #[cfg(unix)]
 mod ledger;
 mod limits;
+mod plans;
+mod recovery_variables;
+mod savepoints;
 mod shell;
 mod simulated;
 mod simulation;
@@ -17,6 +22,13 @@ mod simulation;
 mod site;
 mod sql {
     mod differential;
+    mod extremes;
+    mod files;
     mod load;
+    mod migrations;
+    mod pending;
+    mod rehearsal;
+    mod repetitions;
+    mod sizes;
     mod time;
 }

@@ -45,10 +45,11 @@ fn banned_words_do_not_occur() {
 /// A starting child process keeps its parent's listeners open, so a concurrent test could not restart
 /// a node on the same port.
 #[test]
-fn the_main_test_binary_of_the_library_starts_no_process() {
-    let tests = files("crates/kontiki/tests/it", "rs");
-    assert!(!tests.is_empty());
-    for file in tests {
+fn the_main_test_binaries_of_the_library_start_no_process() {
+    let tests = ["it", "clusters", "support"]
+        .map(|dir| files(&format!("crates/kontiki/tests/{dir}"), "rs"));
+    assert!(tests.iter().all(|files| !files.is_empty()));
+    for file in tests.into_iter().flatten() {
         for (number, line) in file.code_lines() {
             let starts = ["Command::new", "Process", "Worker::start"]
                 .iter()

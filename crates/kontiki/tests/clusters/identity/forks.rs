@@ -8,9 +8,8 @@ use kontiki::{
 use tokio::time::timeout;
 
 use super::{Node, copy_dir, founder, grow, grow_with, joiner, rebuild, start_all};
-use crate::{
-    session_upgrades::Sum,
-    support::{Cluster, WAIT_LIMIT, by_majority, concurrently, eventually, free_address, leader},
+use crate::support::{
+    Cluster, WAIT_LIMIT, by_majority, concurrently, eventually, free_address, leader, sum::Sum,
 };
 
 /// Covers several attempts to connect. A slow machine can only hide a failure.

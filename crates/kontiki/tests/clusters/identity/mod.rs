@@ -19,12 +19,9 @@ use kontiki::{
 };
 use tokio::{sync::watch, time::timeout};
 
-use crate::{
-    session_upgrades::Sum,
-    support::{
-        Cluster, WAIT_LIMIT, concurrently, eventually, free_address, leader, quick, small_log,
-        wiring,
-    },
+use crate::support::{
+    Cluster, WAIT_LIMIT, concurrently, eventually, free_address, leader, quick, small_log,
+    sum::Sum, wiring,
 };
 
 type Node = Raft<Typed<Sum>>;

@@ -10,10 +10,7 @@ use super::{
     forks::{OBSERVATION, run_on, run_once, until_disputed},
     founder,
 };
-use crate::{
-    session_upgrades::Sum,
-    support::{Cluster, concurrently, eventually},
-};
+use crate::support::{Cluster, concurrently, eventually, sum::Sum};
 
 /// Founders on the default transport, or on a custom one.
 struct Site {

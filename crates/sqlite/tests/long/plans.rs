@@ -18,9 +18,8 @@ use kontiki_sqlite::Sqlite;
 use rusqlite::{functions::FunctionFlags, types::Value};
 
 use crate::{
-    adapter::apply,
     app::{Machine, Sql, count, insert, open},
-    rules::switch_to,
+    entries::{apply, switch_to},
 };
 
 /// The two indexes yield the rows in opposite orders.

@@ -17,9 +17,8 @@ use kontiki_sqlite::Sqlite;
 use rusqlite::{Connection, functions::FunctionFlags};
 
 use crate::{
-    adapter::apply,
     app::{Machine, Sql},
-    rules::switch_to,
+    entries::{apply, switch_to},
 };
 
 const SCHEMA: &str = "CREATE TABLE parents (id INTEGER PRIMARY KEY AUTOINCREMENT, a UNIQUE, b)

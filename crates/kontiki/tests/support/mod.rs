@@ -6,9 +6,10 @@
 pub(crate) mod harness;
 pub(crate) mod log;
 #[expect(dead_code, reason = "only the tests of the core purge the model")]
-#[path = "../../../../raft/tests/it/log_model.rs"]
+#[path = "../../../raft/tests/it/log_model.rs"]
 mod log_model;
 pub(crate) mod runtimes;
+pub(crate) mod sum;
 pub(crate) mod wiring;
 
 use std::{io, path::PathBuf, time::Duration};

@@ -12,10 +12,7 @@ use super::{
     Node, configured, copy_dir, founder,
     guards::{Database, write_once},
 };
-use crate::{
-    session_upgrades::Sum,
-    support::{Cluster, eventually, free_address, quick, small_log},
-};
+use crate::support::{Cluster, eventually, free_address, quick, small_log, sum::Sum};
 
 /// Several rounds of probes. A node that is going to start does so in its second round.
 const OBSERVATION: Duration = Duration::from_secs(1);

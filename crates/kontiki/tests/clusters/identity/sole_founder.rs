@@ -6,10 +6,7 @@ use kontiki::{Builder, Bytes, Change, ChangeSet, ProposeError, Raft, Retry, Type
 use tokio::time::timeout;
 
 use super::{Node, configured, forks::OBSERVATION, grow, joiner, listed};
-use crate::{
-    session_upgrades::Sum,
-    support::{Cluster, concurrently, free_address},
-};
+use crate::support::{Cluster, concurrently, free_address, sum::Sum};
 
 async fn assert_refuses_to_grow(node: &Node) {
     let address = free_address().into();
