@@ -249,7 +249,7 @@ async fn run_hash(
 }
 
 /// `Maintenance.Defragment`: waits for the last compaction, and then reclaims the space that it has
-/// left in place. The member keeps serving.
+/// left in place. The member keeps serving. As in etcd 3.7, the response has no header.
 pub(crate) async fn defragment(
     service: &Arc<Service>,
     _: Admitted<pb::DefragmentRequest>,
@@ -262,7 +262,7 @@ pub(crate) async fn defragment(
     service.run_on(Lane::Bulk, NO_CONNECTION, start).await?;
     kv::until_store(service, |store| !store.is_defragmenting()).await?;
     service.wait_for_freed_space().await;
-    Ok(pb::DefragmentResponse { header: Some(service.header(service.store.revision())) })
+    Ok(pb::DefragmentResponse { header: None })
 }
 
 /// `Maintenance.MoveLeader`. As in etcd, the response has no header.

@@ -201,7 +201,7 @@ fn inapplicable_requests_return_an_error() {
         assert_eq!(message, "etcdserver: authentication is not enabled");
 
         let mut maintenance = client.maintenance_client();
-        assert!(maintenance.defragment().await.unwrap().header().is_some());
+        assert!(maintenance.defragment().await.unwrap().header().is_none());
         // The connection is still usable.
         client.put("k", "v", None).await.unwrap();
         cluster.stop_all().await;
