@@ -146,7 +146,10 @@ impl ToleranceMonitor {
                 && Duration::from_nanos(world.node(id).extra_sync_time) <= SYNC_TIME_MAX
                 && world.disk(id).capacity() == world.disk_capacity
         };
+        // Responses that take longer than an election timeout can prevent every election.
+        let is_election_delayed = leader_term.is_none() && world.network().has_long_reordering;
         self.outages.is_empty()
+            && !is_election_delayed
             && world.network().loss <= LOSS_MAX
             && !membership.is_joint()
             && membership.voters().all(is_healthy)
