@@ -163,6 +163,7 @@ pub(super) fn to_failure(error: &BackupError) -> Failure {
     match error {
         BackupError::Config(_) => Failure::usage(error),
         BackupError::Sum { path }
+        | BackupError::Length { path }
         | BackupError::NoSum { path }
         | BackupError::Read { path, .. }
             if is_something_else(path) =>
@@ -175,7 +176,9 @@ pub(super) fn to_failure(error: &BackupError) -> Failure {
             Failure::new(format!("{} {finding}", path.display()))
         }
         // Scripts for etcd's tools match the first words.
-        BackupError::Sum { .. } if Program::current() != Program::Kontiki => {
+        BackupError::Sum { .. } | BackupError::Length { .. }
+            if Program::current() != Program::Kontiki =>
+        {
             Failure::new(format!("expected sha256 not found: {}", with_causes(error)))
         }
         _ => Failure::new(with_causes(error)),

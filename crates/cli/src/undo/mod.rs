@@ -105,7 +105,9 @@ impl Undo<'_> {
         if !self.args.dry_run {
             let written = self.write(&plan.writes, &mut counts, stdout).await;
             written.map_err(|failure| {
-                Failure::new(format!("{failure}; rerun the command to restore the remaining keys"))
+                let remedy =
+                    "once that is resolved, rerun the command to restore the remaining keys";
+                Failure::new(format!("{failure}; {remedy}"))
             })?;
         }
         self.progress.end();

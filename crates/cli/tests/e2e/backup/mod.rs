@@ -209,6 +209,10 @@ fn a_new_cluster_is_restored_from_a_backup() {
         let told = kontiki(&["snapshot", "status", damaged.to_str().unwrap()]);
         let told = String::from_utf8(told.stderr).unwrap();
         assert!(told.contains("is corrupt or truncated"), "{told}");
+        fs::write(&damaged, &bytes[..bytes.len() - 1]).unwrap();
+        let told = kontiki(&["snapshot", "status", "--skip-hash-check", damaged.to_str().unwrap()]);
+        let told = String::from_utf8(told.stderr).unwrap();
+        assert!(told.trim_end().ends_with("invalid length; use another backup"), "{told}");
 
         let (ports, peers, at) = plan();
         restore(shown, &new, &ports, &peers);

@@ -72,6 +72,12 @@ pub enum BackupError {
         /// The file.
         path: PathBuf,
     },
+    /// No backup has the length of the file.
+    #[error("{} is corrupt or truncated: invalid length; use another backup", path.display())]
+    Length {
+        /// The file.
+        path: PathBuf,
+    },
     /// The file has no trailing checksum.
     #[error(
         "{} has no checksum; if it was copied from an etcd data directory, restore with --skip-hash-check",
@@ -219,7 +225,7 @@ fn open_with<T>(
         CHECKSUM_BYTES => length - CHECKSUM_BYTES,
         0 if 0 < length && !needs_checksum => length,
         0 if 0 < length => return Err(BackupError::NoSum { path: path.to_owned() }),
-        _ => return Err(BackupError::Sum { path: path.to_owned() }),
+        _ => return Err(BackupError::Length { path: path.to_owned() }),
     };
     thread::scope(|scope| {
         let verify = || if needs_checksum { has_valid_checksum(&file, length) } else { Ok(true) };
