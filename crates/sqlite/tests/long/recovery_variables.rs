@@ -197,7 +197,7 @@ async fn a_backup_is_restored_once_and_only_with_its_checksum() {
     nodes[0].execute("DELETE FROM t", ()).await.unwrap();
     back_up(nodes[0].raft(), &site.path("other")).await;
     stop(nodes).await;
-    Step::run("a_backup_is_restored_once", "", &site, ("KONTIKI_RESTORE", &value));
+    Step::run("restored_once_and_only_with_its_checksum", "", &site, ("KONTIKI_RESTORE", &value));
 }
 
 /// Adds each command to a sum, in memory or in redb.
