@@ -318,8 +318,8 @@ pub struct Watch<E = (), L = Local<E>> {
 }
 
 impl<E: Extension, L: Link<E>> Watch<E, L> {
-    /// Returns the current rows at the first call. Later calls wait until they differ, and can skip
-    /// intermediate results.
+    /// Returns the current rows at the first call. Later calls wait until the rows or columns differ, and
+    /// can skip intermediate results.
     ///
     /// Meanwhile, the query runs again after each write to one of its tables, once for all equal watches on
     /// a node. A command in Rust counts as a write to every table. A query runs after every write if it
