@@ -25,6 +25,8 @@ pub(super) struct Parameters {
     pub(super) is_restored: bool,
     /// The clients import data and raise alarms, instead of running the ordinary workload.
     pub(super) is_maintenance: bool,
+    /// Clients ask for watches right after they lose a permission.
+    pub(super) has_revoked_watchers: bool,
     /// The members upload to an archive.
     pub(super) has_archive: bool,
     /// The longest delay of blocking work, such as password hashing.
@@ -68,6 +70,7 @@ impl Parameters {
             wall_clock_speed: *rng.pick(if has_archive { &[1, 1] } else { &[1, 20] }),
             // Not drawn, so that any range of seeds includes such runs.
             is_maintenance: !is_restored && scarcity.is_none() && seed % 11 == 5,
+            has_revoked_watchers: seed % 9 == 7,
             has_archive,
         }
     }

@@ -20,7 +20,7 @@ use tempfile::TempDir;
 use super::{
     bucket::Bucket,
     check::Model,
-    client::Client,
+    client::{Client, USERS},
     cluster::{Cluster, Load, Phase},
     draw::Parameters,
     executor::{Executor, Scheduler},
@@ -136,6 +136,13 @@ impl Simulation {
             self.spawn(workload::hold_leases);
             self.spawn(workload::watch);
             self.spawn(workload::scan_anonymously);
+        }
+        if self.cluster.parameters.has_revoked_watchers {
+            for user in USERS {
+                self.spawn(async move |client| {
+                    workload::watch_after_revocation(client, user).await;
+                });
+            }
         }
     }
 

@@ -112,7 +112,7 @@ impl Auth {
         edited == *self
     }
 
-    pub(super) fn allows(&self, principal: &Principal, intent: &Intent) -> bool {
+    pub(crate) fn allows(&self, principal: &Principal, intent: &Intent) -> bool {
         if !self.is_enabled {
             return !matches!(intent, Intent::Login);
         }

@@ -28,7 +28,7 @@ pub(super) use memory::{delete_most, fill_memory, free_memory};
 pub(super) use operator::{add_witness, back_up, change_members};
 pub(super) use probe::probe;
 pub(super) use space::{WRITERS_MAX, compact_again, exhaust_and_recover, write_bulk};
-pub(super) use watch::watch;
+pub(super) use watch::{watch, watch_after_revocation};
 
 /// The prefixes that permissions are granted on. The last one holds the lock and election queues.
 const PREFIXES: [&str; 3] = ["a/", "b/", "queue/"];

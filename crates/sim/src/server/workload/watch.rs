@@ -38,6 +38,39 @@ pub(crate) async fn watch(client: Client) {
     }
 }
 
+/// Resumes a watch on every member as soon as `user` has lost a permission. A member that lags does
+/// not know that yet.
+pub(crate) async fn watch_after_revocation(client: Client, user: &'static str) {
+    while client.is_active() {
+        client.pause(400).await;
+        if client.log_in(client.any_member(), user).await.is_err() {
+            continue;
+        }
+        let next = client.model().current().revision + 1;
+        let Some(prefix) = revoked_prefix(&client).await else { return };
+        for member in client.running_members() {
+            let mut watcher = Watcher::resuming(&client, prefix, next);
+            if let Ok(mut call) = watcher.create(member).await {
+                drop(client.timeout(Duration::from_secs(1), watcher.receive(&mut call)).await);
+            }
+        }
+    }
+}
+
+/// Waits for a prefix that the client may not read, or for the end of the faults.
+async fn revoked_prefix(client: &Client) -> Option<&'static str> {
+    let is_revoked = |prefix: &&'static str| {
+        !client.model().current().auth.allows(&client.principal(), &Intent::Read((*prefix).into()))
+    };
+    while client.is_active() {
+        if let Some(prefix) = PREFIXES.into_iter().find(is_revoked) {
+            return Some(prefix);
+        }
+        client.sleep(Duration::from_millis(5)).await;
+    }
+    None
+}
+
 fn request(request: RequestUnion) -> pb::WatchRequest {
     pb::WatchRequest { request_union: Some(request) }
 }
