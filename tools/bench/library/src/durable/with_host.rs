@@ -52,14 +52,13 @@ pub async fn start(setup: &Setup, dir: &Path, listener: TcpListener) -> Outcome<
     let mut replicas = Vec::new();
     for group in 0..GROUPS as u64 {
         // Each host creates its share, which it then leads.
-        while group % 3 + 1 == setup.id {
-            match host.create::<Typed<State>>(group, KIND, [1, 2, 3]).await {
-                Err(GroupError::Unreachable { .. }) => {}
-                created => {
-                    created?;
-                    break;
+        if group % 3 + 1 == setup.id {
+            loop {
+                match host.create::<Typed<State>>(group, KIND, [1, 2, 3]).await {
+                    Err(GroupError::Unreachable { .. }) => {}
+                    created => break created,
                 }
-            }
+            }?;
         }
         until("a replica", || host.group::<Typed<State>>(group).is_ok()).await?;
         replicas.push(host.group(group)?);
