@@ -7,6 +7,7 @@ mod connections;
 mod hosts;
 mod identity;
 mod rebuild;
+#[cfg(unix)] // nothing is recycled on Windows
 mod recycling;
 mod runtimes;
 #[path = "../support/mod.rs"]
