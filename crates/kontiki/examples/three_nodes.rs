@@ -30,14 +30,15 @@ impl StateMachine for Journal {
 }
 
 type Node = Raft<Journal>;
+type Fallible<T> = Result<T, Box<dyn Error>>;
 
 #[tokio::main(flavor = "current_thread")]
-async fn main() -> Result<(), Box<dyn Error>> {
+async fn main() -> Fallible<()> {
     let dir = tempfile::tempdir()?;
-    let members = [(1, free_address()?), (2, free_address()?), (3, free_address()?)];
+    let sockets = [(1, bind()?), (2, bind()?), (3, bind()?)];
     let mut nodes = Vec::new();
-    for (id, _) in &members {
-        nodes.push(start(*id, dir.path(), &members).await?);
+    for (id, _) in &sockets {
+        nodes.push(start(*id, dir.path(), &sockets).await?);
     }
 
     for round in 1..=3 {
@@ -53,7 +54,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         let line = nodes[at].propose(format!("round {round}: {new} took over")).await?.response;
         println!("         {new} is the leader in term {term} and committed line {line}");
 
-        let back = restart(id.get(), dir.path(), &members).await?;
+        let back = restart(id.get(), dir.path(), &sockets).await?;
         let lines = back.read(|journal| journal.0.len()).await?;
         println!("         {id} restarted and has {lines} lines");
         nodes.push(back);
@@ -66,28 +67,29 @@ async fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-async fn start(
-    id: u64,
-    dir: &Path,
-    members: &[(u64, String)],
-) -> Result<Node, kontiki::StartError> {
-    Raft::builder(id, Journal::default())
+async fn start(id: u64, dir: &Path, sockets: &[(u64, TcpListener)]) -> Fallible<Node> {
+    let mut builder = Raft::builder(id, Journal::default())
         .data_dir(dir.join(id.to_string()))
-        .bootstrap(members.iter().cloned())
-        .log_options(LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() })
-        .start()
-        .await
+        .log_options(LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() });
+    let mut members = Vec::new();
+    for (member, socket) in sockets {
+        members.push((*member, socket.local_addr()?.to_string()));
+        if *member == id {
+            builder = builder.listener(socket.try_clone()?);
+        }
+    }
+    Ok(builder.bootstrap(members).start().await?)
 }
 
 /// Retries until the previous instance has released the data directory lock.
-async fn restart(id: u64, dir: &Path, members: &[(u64, String)]) -> Result<Node, Box<dyn Error>> {
+async fn restart(id: u64, dir: &Path, sockets: &[(u64, TcpListener)]) -> Fallible<Node> {
     for _ in 0..100 {
-        if let Ok(node) = start(id, dir, members).await {
+        if let Ok(node) = start(id, dir, sockets).await {
             return Ok(node);
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    Ok(start(id, dir, members).await?)
+    start(id, dir, sockets).await
 }
 
 async fn leader(nodes: &[Node]) -> usize {
@@ -100,6 +102,7 @@ async fn leader(nodes: &[Node]) -> usize {
     }
 }
 
-fn free_address() -> io::Result<String> {
-    Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string())
+/// A node's socket stays open while the node is down, so that no other program takes its port.
+fn bind() -> io::Result<TcpListener> {
+    TcpListener::bind("127.0.0.1:0")
 }

@@ -45,10 +45,12 @@ fn describe(builder: Builder<Journal>, dir: &Path) -> Builder<Journal> {
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn Error>> {
     let dir = tempfile::tempdir()?;
-    let first = [(1, free_address()?), (2, free_address()?), (3, free_address()?)];
+    let sockets = [bind()?, bind()?, bind()?];
+    let first: Vec<_> = (1..).zip(sockets.iter().map(|(_, address)| address.clone())).collect();
     let mut nodes = Vec::new();
-    for (id, _) in &first {
-        let builder = Raft::builder(*id, Journal::default()).bootstrap(first.iter().cloned());
+    for (id, (socket, _)) in (1..).zip(sockets) {
+        let builder =
+            Raft::builder(id, Journal::default()).bootstrap(first.clone()).listener(socket);
         nodes.push(describe(builder, &dir.path().join(id.to_string())).start().await?);
     }
     let leader = leader(&nodes).await;
@@ -75,7 +77,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     println!("created a snapshot at {}", snapshot.last);
 
     // A new node joins as a learner and is promoted once it has caught up.
-    let address = free_address()?;
+    let (socket, address) = bind()?;
     let add = Change::AddLearner {
         address: address.as_str().into(),
         context: Bytes::new(),
@@ -83,7 +85,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     };
     nodes[leader].change_membership(ChangeSet::one(add)).await?;
     let peers = first.iter().map(|(_, address)| address.clone());
-    let fourth = Raft::joiner(Journal::default()).listen(address).join(peers);
+    let fourth = Raft::joiner(Journal::default()).listener(socket).join(peers);
     let fourth = describe(fourth, &dir.path().join("fourth")).start().await?;
     let mut status = nodes[leader].watch_status().await?;
     status.wait_for(|status| status.membership.voters().count() == 4).await?;
@@ -110,6 +112,9 @@ async fn leader(nodes: &[Raft<Journal>]) -> usize {
     }
 }
 
-fn free_address() -> io::Result<String> {
-    Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string())
+/// Binds a free port, which no other program can take while the socket is open.
+fn bind() -> io::Result<(TcpListener, String)> {
+    let socket = TcpListener::bind("127.0.0.1:0")?;
+    let address = socket.local_addr()?.to_string();
+    Ok((socket, address))
 }

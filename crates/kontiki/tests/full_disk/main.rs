@@ -15,14 +15,13 @@ use std::{
     error::Error,
     fs::File,
     io,
-    net::TcpListener,
     path::Path,
     process::Command,
     thread::sleep,
     time::{Duration, Instant},
 };
 
-use kontiki_test_support::Worker;
+use kontiki_test_support::{Worker, free_ports};
 use tempfile::TempDir;
 
 type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
@@ -137,9 +136,7 @@ impl Plan {
 /// Returns the number of groups that had to be deleted.
 fn run(plan: &Plan) -> Result<u64> {
     let mounts = (0..3).map(|_| Mount::new(plan.disk_mib)).collect::<Result<Vec<_>>>()?;
-    let sockets = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0"));
-    let addresses = sockets.into_iter().map(|it| Ok(it?.local_addr()?.to_string()));
-    let addresses = addresses.collect::<Result<Vec<_>>>()?;
+    let addresses: Vec<_> = free_ports(3).iter().map(|port| format!("127.0.0.1:{port}")).collect();
     let start = |at: usize| Process::start(mounts[at].0.path(), at + 1, &addresses);
     let mut hosts = (0..3).map(start).collect::<Result<Vec<_>>>()?;
     for group in 0..plan.groups {

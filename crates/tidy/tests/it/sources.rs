@@ -60,6 +60,18 @@ fn the_main_test_binaries_of_the_library_start_no_process() {
     }
 }
 
+/// The kernel may assign the port of a closed socket again, even to the next call.
+#[test]
+fn no_socket_is_bound_only_to_learn_a_port() {
+    for file in sources().into_iter().filter(|file| !is_tidy(file)) {
+        for (number, line) in file.code_lines() {
+            let is_closed =
+                line.split_once("::bind(").is_some_and(|it| it.1.contains(".local_addr()"));
+            assert!(!is_closed, "{}:{number} must keep the socket, or use `free_ports`", file.path);
+        }
+    }
+}
+
 /// Tests of logic do not wait for time to pass: they say what time it is. Tests of real
 /// processes poll with a deadline, and are not asked here. Three files of the product wait for the
 /// real system; their tests do not.

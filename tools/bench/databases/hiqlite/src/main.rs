@@ -5,9 +5,10 @@
 #[path = "../../src/load.rs"]
 mod load;
 
-use std::{env, error::Error, net::TcpListener, process};
+use std::{env, error::Error, process};
 
 use hiqlite::{LogSync, Node, NodeConfig, Param};
+use kontiki_test_support::free_ports;
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
@@ -15,10 +16,10 @@ async fn main() -> Result<(), Box<dyn Error>> {
         return Err("usage: hiqlite-bench DIR CALLERS".into());
     };
     let dir = tempfile::tempdir_in(dir)?;
-    let address = || TcpListener::bind("127.0.0.1:0")?.local_addr().map(|it| it.to_string());
+    let address = || format!("127.0.0.1:{}", free_ports(1)[0]);
     let mut nodes = Vec::new();
     for id in 1..=3 {
-        nodes.push(Node { id, addr_raft: address()?, addr_api: address()? });
+        nodes.push(Node { id, addr_raft: address(), addr_api: address() });
     }
     let starting = [1, 2, 3].map(|node_id| {
         tokio::spawn(hiqlite::start_node(NodeConfig {

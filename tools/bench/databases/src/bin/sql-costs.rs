@@ -14,7 +14,7 @@ mod load;
 
 use std::{
     env,
-    net::TcpListener,
+    net::SocketAddr,
     path::Path,
     sync::{
         Arc,
@@ -30,6 +30,7 @@ use kontiki_sqlite::{
     rusqlite::Connection,
     sql::{Batch, Error, Link},
 };
+use kontiki_test_support::free_ports;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::{task::JoinSet, time::sleep};
 
@@ -134,7 +135,7 @@ async fn measure(dir: &Path, name: &'static str, load: Load) -> Outcome<f64> {
     db.batch(batch()).await?;
     let mut background = JoinSet::new();
     let result = if let Some(name) = name.strip_prefix("http-") {
-        let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
+        let address = SocketAddr::from(([127, 0, 0, 1], free_ports(1)[0]));
         let router = kontiki_http::router(db.raft().clone(), Access::bearer("secret"));
         background.spawn(async move { Ok(kontiki_http::serve(address, router).await?) });
         let client = kontiki_http::connect([format!("http://{address}")]).bearer("secret");

@@ -243,9 +243,9 @@ struct Peer(TcpListener);
 
 impl Peer {
     async fn new() -> (Self, String) {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        (Self(listener), address)
+        // No other test may take the port after the peer is dropped.
+        let address = format!("127.0.0.1:{}", kontiki_test_support::free_ports(1)[0]);
+        (Self(TcpListener::bind(&address).await.unwrap()), address)
     }
 
     /// Accepts the next connection for `lane` and replies to its handshake.

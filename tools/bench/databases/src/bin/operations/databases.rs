@@ -1,13 +1,14 @@
 //! `kontiki admin`, and the other operations on a whole database.
 
 use std::{
-    net::TcpListener,
+    net::{SocketAddr, TcpListener},
     path::Path,
     process::{Command, Stdio},
 };
 
 use kontiki_http::Access;
 use kontiki_sqlite::{Db, rusqlite::Connection, sql::Builder};
+use kontiki_test_support::free_ports;
 use tokio::task::{JoinSet, spawn_blocking};
 
 use crate::{Outcome, Timings, against};
@@ -32,7 +33,7 @@ pub(crate) async fn measure(
     let mut endpoints = Vec::new();
     for db in &nodes {
         db.query_one::<i64>("SELECT 1", ()).await?;
-        let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
+        let address = SocketAddr::from(([127, 0, 0, 1], free_ports(1)[0]));
         let router = kontiki_http::admin_router(db.raft().clone(), Access::bearer(TOKEN));
         servers.spawn(kontiki_http::serve(address, router));
         endpoints.push(address.to_string());

@@ -4,13 +4,12 @@ pub(super) mod member;
 
 use std::{
     fs,
-    net::TcpListener,
     path::Path,
     thread::sleep,
     time::{Duration, Instant},
 };
 
-use kontiki_test_support::{Worker, procfs};
+use kontiki_test_support::{Worker, free_ports, procfs};
 use tempfile::TempDir;
 
 use super::Result;
@@ -63,9 +62,8 @@ struct Cluster {
 
 impl Cluster {
     fn start(parent: &Path, mode: &'static str) -> Result<Self> {
-        let sockets = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0"));
-        let addresses = sockets.into_iter().map(|it| Ok(it?.local_addr()?.to_string()));
-        let (addresses, dir) = (addresses.collect::<Result<_>>()?, tempfile::tempdir_in(parent)?);
+        let addresses = free_ports(3).iter().map(|port| format!("127.0.0.1:{port}")).collect();
+        let dir = tempfile::tempdir_in(parent)?;
         let mut cluster = Self { processes: Vec::new(), addresses, mode, dir };
         (1..=3).try_for_each(|_| cluster.add_process().map(drop))?;
         Ok(cluster)
