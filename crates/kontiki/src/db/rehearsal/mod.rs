@@ -19,7 +19,11 @@ mod stage;
 use std::{
     any::Any,
     collections::VecDeque,
-    sync::{Arc, Mutex},
+    pin::pin,
+    sync::{
+        Arc, Mutex, MutexGuard,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
@@ -121,6 +125,15 @@ pub(super) struct Queue {
     slow_turn: tokio::sync::Mutex<()>,
 }
 
+impl Queue {
+    /// Locks the queue of brief rehearsals, and drops those at its front whose callers have left.
+    fn lock_brief(&self) -> MutexGuard<'_, VecDeque<(Candidate, oneshot::Sender<Verdict>)>> {
+        let mut brief = lock(&self.brief);
+        while brief.pop_front_if(|(_, reply)| reply.is_closed()).is_some() {}
+        brief
+    }
+}
+
 /// A log entry that is not yet proposed.
 #[derive(Clone)]
 struct Candidate {
@@ -130,6 +143,16 @@ struct Candidate {
     /// Whether a read barrier has passed since it was submitted.
     is_current: bool,
     caller: Interrupt,
+    is_running: Arc<AtomicBool>,
+}
+
+impl Candidate {
+    fn while_running(&self, work: impl FnOnce() -> Verdict) -> Verdict {
+        self.is_running.store(true, Relaxed);
+        let verdict = work();
+        self.is_running.store(false, Relaxed);
+        verdict
+    }
 }
 
 impl<A: Transactional<D>, D: Database> Raft<Persistent<A, D>> {
@@ -146,6 +169,7 @@ impl<A: Transactional<D>, D: Database> Raft<Persistent<A, D>> {
                 timeout,
                 is_current: false,
                 caller: caller.interrupt(),
+                is_running: Arc::default(),
             };
             match self.run_stages(candidate, deadline).await {
                 Ok(Verdict::Passed) => return Ok(entry.into()),
@@ -196,13 +220,11 @@ impl<A: Transactional<D>, D: Database> Raft<Persistent<A, D>> {
     ) -> Result<Verdict, ExecuteError> {
         let shared = self.shared();
         let queue = &shared.rehearsals;
+        let is_remote = matches!(candidate.purpose, Purpose::Serve(..));
+        let is_running = Arc::clone(&candidate.is_running);
         let (reply, mut verdict) = oneshot::channel();
-        {
-            let mut brief = lock(&queue.brief);
-            while brief.pop_front_if(|(_, reply)| reply.is_closed()).is_some() {}
-            brief.push_back((candidate, reply));
-        }
-        let served = async {
+        queue.lock_brief().push_back((candidate, reply));
+        let mut served = pin!(async {
             loop {
                 let _turn = tokio::select! {
                     biased;
@@ -211,8 +233,14 @@ impl<A: Transactional<D>, D: Database> Raft<Persistent<A, D>> {
                 };
                 self.read_stale(Persistent::rehearse_brief).await.map_err(unsent)?;
             }
-        };
-        within(deadline, served).await?
+        });
+        loop {
+            let result = within(deadline, &mut served).await;
+            // Decoding and the application's code cannot be interrupted, so a retry would be as slow.
+            if result.is_ok() || !(is_remote && is_running.load(Relaxed)) {
+                return result?;
+            }
+        }
     }
 
     async fn catch_up(&self, deadline: Instant) -> Result<(), ExecuteError> {

@@ -19,7 +19,6 @@ use crate::{
         session_batch::Fresh,
         sessions::{SessionResponse as _, SessionTable},
     },
-    platform::lock,
     typed::{
         TypedResponse,
         encoding::{REFUSAL, Record, header},
@@ -67,12 +66,13 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
     pub(super) fn rehearse_brief(&self) {
         let until = Instant::now() + BRIEF;
         let take = |is_first: bool| {
-            let mut queue = lock(&self.shared.rehearsals.brief);
+            let mut queue = self.shared.rehearsals.lock_brief();
             queue.pop_front_if(|(next, _)| (is_first || !next.is_current) && Instant::now() < until)
         };
         while let Some((first, reply)) = take(true) {
             if first.is_current {
-                drop(reply.send(self.judge(&first, first.timeout.min(BRIEF))));
+                let verdict = first.while_running(|| self.judge(&first, first.timeout.min(BRIEF)));
+                drop(reply.send(verdict));
                 continue;
             }
             let mut next = Some((first, reply));
@@ -80,7 +80,9 @@ impl<A: Transactional<D>, D: Database> Persistent<A, D> {
             let verdict = self.in_transaction(Mode::Rehearse, |tx, free_min| {
                 while let Some((candidate, reply)) = next.take() {
                     let timeout = candidate.timeout.min(BRIEF);
-                    let verdict = self.run(Mode::Rehearse, tx, &candidate, timeout, free_min);
+                    let verdict = candidate.while_running(|| {
+                        self.run(Mode::Rehearse, tx, &candidate, timeout, free_min)
+                    });
                     if !matches!(verdict, Verdict::Passed) {
                         drop(reply.send(verdict));
                         break; // its changes would mislead the next ones

@@ -3,7 +3,7 @@
 use std::{
     convert::Infallible,
     sync::{
-        Arc,
+        Arc, Mutex,
         atomic::{AtomicUsize, Ordering::Relaxed},
         mpsc,
     },
@@ -82,6 +82,52 @@ async fn an_endless_join_costs_one_request() {
     contents(&nodes).await;
 }
 
+/// The function cannot be interrupted, and takes longer than a remote request waits for its turn.
+#[tokio::test]
+async fn a_remote_request_waits_for_the_end_of_its_rehearsal() {
+    let site = Site::new(1);
+    let node = site.node(0).migrations([SCHEMA]).connection(|db| {
+        db.create_scalar_function("slow", 0, FunctionFlags::SQLITE_UTF8, |_| {
+            std::thread::sleep(Duration::from_millis(600));
+            Ok(7)
+        })
+    });
+    let db = node.start().await.unwrap();
+    soon(remote(&db).execute("INSERT INTO totals VALUES (slow())", ())).await.unwrap();
+    assert_eq!(db.query::<i64>("SELECT total FROM totals", ()).await.unwrap(), [7]);
+}
+
+#[tokio::test]
+async fn a_remote_request_does_not_wait_for_a_later_one_in_its_transaction() {
+    let site = Site::new(3);
+    let (unblock, unblocked) = mpsc::channel::<()>();
+    let unblocked = Arc::new(Mutex::new(unblocked));
+    let configure = |node: Builder| {
+        let unblocked = Arc::clone(&unblocked);
+        node.migrations([SCHEMA]).connection(move |db| {
+            let unblocked = Arc::clone(&unblocked);
+            db.create_scalar_function("blocked", 0, FunctionFlags::SQLITE_UTF8, move |_| {
+                Ok(unblocked.lock().unwrap().recv().is_ok())
+            })
+        })
+    };
+    let nodes = site.start(configure).await;
+    let client = Db::remote(Client::new(nodes.iter().cloned().map(InProcess)));
+    soon(client.execute("DELETE FROM totals", ())).await.unwrap();
+    let (release, released) = mpsc::channel::<()>();
+    let (_, first, second, ()) = soon(async {
+        tokio::join!(
+            biased;
+            nodes[0].raft().read_stale(move |_| released.recv()),
+            async { client.execute(INSERT, [1]).await.inspect(|_| drop(unblock)) },
+            nodes[0].execute("INSERT INTO totals VALUES (blocked())", ()),
+            async { drop(release) },
+        )
+    })
+    .await;
+    assert_eq!([first.unwrap().changes, second.unwrap().changes], [1, 1]);
+}
+
 #[derive(serde::Serialize, serde::Deserialize)]
 struct Run(String);
 
@@ -131,6 +177,23 @@ fn counting(node: Builder, calls: &Arc<AtomicUsize>, name: &'static str) -> Buil
             Ok(i64::try_from(calls.fetch_add(1, Relaxed)).unwrap())
         })
     })
+}
+
+#[tokio::test]
+async fn an_abandoned_write_is_not_rehearsed() {
+    let site = Site::new(1);
+    let calls = Arc::default();
+    let db = counting(site.node(0), &calls, "calls").migrations([SCHEMA]).start().await.unwrap();
+    let (release, released) = mpsc::channel::<()>();
+    tokio::select! {
+        biased;
+        _ = db.raft().read_stale(move |_| released.recv()) => panic!("the node is not busy"),
+        _ = db.execute("INSERT INTO totals VALUES (calls())", ()) => panic!("it did not wait"),
+        () = std::future::ready(()) => {}
+    }
+    drop(release);
+    db.raft().read_stale(|_| ()).await.unwrap();
+    assert_eq!(calls.load(Relaxed), 0);
 }
 
 #[tokio::test]
