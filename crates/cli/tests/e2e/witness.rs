@@ -2,7 +2,8 @@
 
 use std::{fs, io::Write as _, os::unix::fs::FileExt as _, path::Path, rc::Rc, time::Duration};
 
-use etcd_client::PutOptions;
+use etcd_client::{KvClient, PutOptions};
+use futures_util::future::try_join_all;
 use kontiki_test_support::incompressible;
 use rustix::process::Signal;
 
@@ -172,13 +173,14 @@ async fn start_with_corrupt_only_copy() -> Servers {
     let mut client = servers.client(0).await;
     client.put("fragile", FRAGILE, None).await.unwrap();
     until("the log is purged", async || {
-        // Rendering the metrics takes longer than a put.
-        for _ in 0..32 {
-            client.put("intact", incompressible(8_000), None).await.unwrap();
-        }
+        // It takes over 200 puts. Concurrent ones share their syncs, which are slow on a busy disk.
+        let put = async |mut kv: KvClient| kv.put("intact", incompressible(8_000), None).await;
+        try_join_all((0..64).map(|_| put(client.kv_client()))).await.unwrap();
         (100 < raw::metric(servers.endpoint(0), "kontiki_log_first_index")).then_some(())
     })
     .await;
+    // The second member must not be behind the purged log.
+    servers.client(1).await.get("intact", None).await.unwrap();
     servers.stop(1).await;
     for file in fs::read_dir(servers.data_dir(0).join("member/store")).unwrap() {
         let path = file.unwrap().path();
@@ -216,7 +218,7 @@ async fn value_after_repair(servers: &mut Servers) -> Vec<u8> {
 fn the_only_usable_store_keeps_serving_despite_a_bad_bit() {
     let _shared = shared();
     run(Box::pin(async {
-        let mut servers = start_with_corrupt_only_copy().await;
+        let mut servers = Box::pin(start_with_corrupt_only_copy()).await;
         let mut client = servers.client(0).await;
         let error = client.get("fragile", None).await.unwrap_err().to_string();
         assert_store_is_kept(&servers).await;
@@ -232,7 +234,7 @@ fn the_only_usable_store_keeps_serving_despite_a_bad_bit() {
 fn a_member_that_cannot_apply_keeps_its_store_and_replicates_its_log() {
     let _shared = shared();
     run(Box::pin(async {
-        let mut servers = start_with_corrupt_only_copy().await;
+        let mut servers = Box::pin(start_with_corrupt_only_copy()).await;
         let mut client = servers.client(0).await;
         client.put("later", "write", None).await.unwrap();
         let reads_value = Some(PutOptions::new().with_prev_key());
